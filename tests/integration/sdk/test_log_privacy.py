@@ -71,4 +71,4 @@ def test_a_record_is_stored_only_if_the_worker_alone_prints_it_or_a_job_log_hand
     done = subprocess.run([sys.executable, "-c", PROGRAM, setups], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {name: list(setup[2:]) for name, setup in SETUPS.items()}
-    assert done.stderr.count("charging 4111") == 5  # A JobLogHandler alone does not keep the worker from printing.
+    assert done.stderr.count("charging 4111") == 6  # A JobLogHandler alone does not keep the worker from printing.

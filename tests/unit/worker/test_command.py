@@ -165,11 +165,13 @@ def test_a_handlers_lines_have_the_chosen_format_and_name_their_job(
 
 
 @pytest.mark.slow
-def test_the_applications_own_handlers_and_format_win(worker: Worker) -> None:
+@pytest.mark.parametrize("filters", [[], ["job"]])
+def test_the_applications_own_handlers_and_format_win(worker: Worker, filters: list[str]) -> None:
     config = {
         "version": 1,
         "formatters": {"own": {"format": "OWN %(job_id)s %(message)s"}},
-        "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own"}},
+        "filters": {"job": {"()": "wheelsched.worker.JobFieldsFilter"}},
+        "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own", "filters": filters}},
         "loggers": {"shop": {"handlers": ["own"], "level": "DEBUG"}},
     }
     worker.write(f"import logging.config; logging.config.dictConfig({config})")
@@ -177,7 +179,7 @@ def test_the_applications_own_handlers_and_format_win(worker: Worker) -> None:
     jobs = worker.run_jobs("process", "fail")
     worker.stop()
     assert [line for line in worker.log.splitlines() if "whispered" in line] == [f"OWN {jobs['process']} whispered"]
-    assert "OWN None imported" in worker.log and "OWN mine own id" in worker.log
+    assert ("OWN None imported" in worker.log) == bool(filters) and "OWN mine own id" in worker.log
     assert f"job {jobs['fail']} in queue fail failed on attempt 1: RuntimeError: hello" in worker.log
     assert "worker_started" not in worker.log
 

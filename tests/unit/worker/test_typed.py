@@ -288,7 +288,7 @@ async def test_a_label_chooses_among_the_handlers_of_a_queue():
     assert app.queues == ("partner",) and dict(jobs[0].labels) == {"team": "billing", "task": "refund"}
     assert [ended[job.job_id].result for job in jobs] == ["refunded", "refunded", "unnamed", "refunded", None]
     unknown = ended[jobs[-1].job_id]
-    assert (unknown.status, unknown.error["message"]) == ("RETRYING", "queue 'partner' has no handler named 'ship'; it has refund")
+    assert (unknown.status, str(unknown.exception.__cause__)) == ("RETRYING", "queue 'partner' has no handler named 'ship'; it has refund")
 
 
 async def test_a_flow_task_reads_the_results_of_earlier_tasks():

@@ -143,7 +143,7 @@ class Task(Generic[R, P]):
         self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
         self._time_zone = None if schedule is None else schedule.time_zone
-        self._call_zone = self._time_zone  # for the schedules that are stored with a call of this task
+        self._call_zone: str | None = self._time_zone  # for the schedules that are stored with a call of this task
         self._title = title_of(queue, name)
         self._shares_queue = name is not None
         self._takes_any_job = False  # True for a command that runs programs, which knows neither handlers nor their schedules
