@@ -224,7 +224,8 @@ class Task(Generic[R, P]):
     def _is_for_named_handler(self, claimed: ClaimedJob) -> bool:
         if NAME_LABEL not in claimed.labels or DJANGO_LABEL in claimed.labels:
             return False
-        return not isinstance(self.handler, CallDispatcher) or is_from_code(claimed.schedule, claimed.queue, claimed.labels)
+        handler: object = self.handler
+        return not isinstance(handler, CallDispatcher) or is_from_code(claimed.schedule, claimed.queue, claimed.labels)
 
     def _declares(self, claimed: ClaimedJob) -> bool:
         return self.schedule is not None and self.schedule.name == claimed.schedule
