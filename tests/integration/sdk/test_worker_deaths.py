@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
 from structlog.testing import capture_logs
@@ -19,6 +20,7 @@ from tests.unit.worker.test_worker import Run, running, wait
 from wheelsched.client import Client, JobFailed
 from wheelsched.core.errors import Forbidden
 from wheelsched.worker import App, Fatal, Job
+from wheelsched.worker.tasks import dead_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.xdist_group("worker_deaths")]
 
@@ -140,7 +142,36 @@ def test_on_dead_runs_once_for_each_death_whatever_its_cause(url, client):
     assert sorted(seen) == [
         (name, attempt, "DEAD") for name, attempt in (("crashed", 1), ("fatal", 1), ("fatal", 1), ("fatal", 2), ("timeout", 1))
     ]
-    assert len(list(client.jobs.iterate(queue="orders.on-dead"))) == 5
+    assert len(list(client.jobs.iterate(queue="orders.on-dead"))) == 6  # The sixth is the cursor.
+
+
+def test_on_dead_catches_up_on_all_deaths_since_a_worker_last_ran(url, client, monkeypatch):
+    def die(payload):
+        job = client.jobs.create("refunds", payload, retry=ONCE)
+        (claimed,) = client.claim("refunds", wait_s=10)
+        client.complete(claimed.lease_token, "fatal_failure")
+        return wait_dead(client, job)
+
+    def make_app():
+        app = App(url)
+        app.task("refunds")(lambda job: None)
+        app.on_dead(lambda job: seen.append(job.payload))
+        return app
+
+    def cursors():
+        return [job.labels["notified_until"] for job in client.jobs.iterate(queue="refunds.on-dead", status="SCHEDULED")]
+
+    seen = []
+    for name in ("CATCH_UP", "CURSOR_STEP"):  # Any absence is now a long one.
+        monkeypatch.setattr(dead_jobs, name, timedelta(0))
+    die("before the first deployment")
+    with running(make_app()):
+        until(cursors)
+    first = cursors()
+    die("during the absence")
+    with running(make_app()):
+        until(lambda: seen and cursors() != first)
+    assert (seen, len(cursors())) == (["during the absence"], 1)
 
 
 def test_a_worker_that_may_not_read_dead_jobs_exits_and_says_what_it_needs():
