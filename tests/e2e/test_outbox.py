@@ -528,13 +528,9 @@ def test_a_backlog_waits_for_the_next_minute_unless_its_own_minute_is_full(url: 
         assert payloads(node.client) == list(range(20)) and ["later" in row.body for row in outbox.rejected()] == [True]
 
 
-def test_a_child_is_relayed_to_an_open_parent_with_one_warning(url: str, client: Client) -> None:
-    outbox = Outbox(url)
-    outbox.create_table()
-    with capture_logs() as events, client.jobs.fan_out("report") as parent:
-        commit(url, outbox, NewJob("ship"), *[NewJob("pages", parent=parent.job_id)] * 2)
-        assert Relay(outbox, client).flush() == 3
-    assert [(event["event"], event["queue"]) for event in events] == [("outbox_child_may_be_late", "pages")]
+def test_a_child_is_rejected_because_its_parent_would_not_wait_for_it(url: str) -> None:
+    with pytest.raises(ValueError, match="parent would not wait"):
+        commit(url, Outbox(url), NewJob("pages", parent="job_" + "0" * 32))
 
 
 def test_a_row_from_the_manuals_sql_keeps_its_order_among_pythons_rows(url: str, client: Client) -> None:
@@ -552,15 +548,12 @@ def test_a_row_from_the_manuals_sql_keeps_its_order_among_pythons_rows(url: str,
                     else:
                         psycopg.RawCursor(connection).execute(insert, [json.dumps({"queue": queue, "payload": producer, **options})])
     assert scalar(url, "SELECT count(DISTINCT ordering_key) FROM wheelsched_outbox") == 4
-    with capture_logs() as logs:
-        assert Relay(outbox, client).flush() == 12
-    assert "outbox_row_unordered" not in [entry["event"] for entry in logs]
+    assert Relay(outbox, client).flush() == 12
     for last in ("sql", "python"):
         assert [job.payload for job in client.jobs.iterate(queue=f"{last}-last", status="SCHEDULED") if job.job_key] == [last] * 2
 
     with psycopg.connect(url) as connection:
         body = '{"queue": "ship", "job_key": "ada"}'
-        connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('a', %s), ('b', %s)", [body, body])
-    with capture_logs() as logs:
-        assert Relay(outbox, client).flush() == 2
-    assert [entry["event"] for entry in logs].count("outbox_row_unordered") == 1
+        connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('a', %s), ('b', %s)", [body, '{"queue": "ship"}'])
+    assert Relay(outbox, client).flush() == 1
+    assert [(row.body, "no ordering_key" in row.error) for row in outbox.rejected()] == [(body, True)]

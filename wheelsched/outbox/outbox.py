@@ -41,7 +41,7 @@ class Outbox:
     def add(self, connection: Any, *jobs: NewJob) -> None:
         """Add jobs to the current transaction of `connection`. A delay counts from now, not from when the row is relayed.
 
-        Raises ValueError for a job of more than 1 MiB, and for any mistake that can be seen without the server.
+        Raises ValueError for a job of more than 1 MiB or with a `parent`, and for any mistake that can be seen without the server.
 
         Args:
             connection: A SQLAlchemy `Session` or `Connection`, or a psycopg `Connection` or `Cursor`.

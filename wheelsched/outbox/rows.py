@@ -5,10 +5,7 @@ from __future__ import annotations
 import hashlib
 import uuid
 from datetime import datetime, timedelta
-from functools import lru_cache
 from typing import Final
-
-import structlog
 
 from wheelsched.client import NewJob
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, header_value
@@ -17,8 +14,6 @@ from wheelsched.core.limits import DELAY_S_MAX, IDEMPOTENCY_KEY_LENGTH_MAX, REQU
 from wheelsched.outbox.job_checks import check_job
 from wheelsched.outbox.storage import NewRow
 
-log = structlog.get_logger("wheelsched.outbox")
-
 BODY_BYTES_MAX: Final = REQUEST_BYTES_MAX
 
 
@@ -26,6 +21,11 @@ def build_row(job: NewJob, now: datetime) -> NewRow:
     """Return the row for `job`, with a delay fixed as a time. Raise ValueError or TypeError if the job is known to be invalid."""
     if not isinstance(job, NewJob):
         raise TypeError(f"the outbox takes a NewJob, such as task.new(payload), not a {type(job).__name__}")
+    if job.parent is not None:
+        raise ValueError(
+            "a job with a parent cannot go through the outbox, because the parent would not wait for it; "
+            "enqueue it after the commit, with an idempotency_key"
+        )
     body = job.body()
     if (delay_s := body.pop("delay_s", None)) is not None:
         if isinstance(delay_s, bool) or not isinstance(delay_s, int | float):
@@ -46,18 +46,9 @@ def build_row(job: NewJob, now: datetime) -> NewRow:
         check_job(encoded, now)
     except WheelschedError as error:
         raise ValueError(error.detail) from None
-    if job.parent is not None:
-        _warn_of_late_child(job.queue)
     job_key = body.get("job_key")
     return NewRow(
         idempotency_key=header_value("idempotency_key", key, length_max=IDEMPOTENCY_KEY_LENGTH_MAX),
         ordering_key=None if job_key is None else hashlib.sha256(encode_json([job.queue, job_key])).hexdigest()[:32],
         body=encoded.decode(),
     )
-
-
-@lru_cache(maxsize=1_000)
-def _warn_of_late_child(queue: str) -> None:
-    """Warn once for each queue that a parent does not wait for a child that is still a row."""
-    remedy = "the parent may finish before this row is relayed; after the commit, call delay or create with parent and an idempotency_key"
-    log.warning("outbox_child_may_be_late", queue=queue, remedy=remedy)

@@ -56,6 +56,9 @@ def define_table(name: str, metadata: sa.MetaData) -> sa.Table:
         sa.Column(LEASE_COLUMN, sa.BigInteger()),
         sa.Index(f"{name}_order", "ordering_key", "id"),
         sqlite_autoincrement=True,
+        # The database's default may be latin1 or utf8mb3, which would reject or replace some characters.
+        mysql_charset="utf8mb4",
+        mariadb_charset="utf8mb4",
     )
 
 

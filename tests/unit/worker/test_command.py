@@ -289,7 +289,7 @@ async def connect():
 
 
 @pytest.mark.slow
-def test_a_missing_outbox_table_makes_a_worker_unready_only_if_it_has_existed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_outbox_table_makes_a_worker_unready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import sqlalchemy as sa
 
     engine, clock = sa.create_engine(f"sqlite:///{tmp_path}/db"), [0.0]
@@ -306,7 +306,7 @@ def test_a_missing_outbox_table_makes_a_worker_unready_only_if_it_has_existed(tm
     clock[0] += 60
     relay.run()
     engine.dispose()
-    assert stalled == [False, False, True]
+    assert stalled == [True, False, True]
 
 
 def is_running(pid: int) -> bool:
