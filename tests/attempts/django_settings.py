@@ -4,4 +4,5 @@ from tests.attempts import handlers
 
 INSTALLED_APPS = ["wheelsched.django", "tests.attempts"]
 WHEELSCHED = {name.upper(): value for name, value in handlers.SETTINGS.items()}
-TASKS = {"default": {"BACKEND": "wheelsched.django.Backend", "QUEUES": handlers.QUEUES, "OPTIONS": {"retry": {"max_attempts": 6}}}}
+OPTIONS = {"retry": {"max_attempts": 6}, "outbox": False}
+TASKS = {"default": {"BACKEND": "wheelsched.django.Backend", "QUEUES": handlers.QUEUES, "OPTIONS": OPTIONS}}

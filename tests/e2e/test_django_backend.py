@@ -75,3 +75,21 @@ def test_an_option_that_a_subclass_adds_reaches_the_handler(project):
     append(project, "config/settings.py", "TASKS['default']['BACKEND'] = 'shop.backend.Backend'\n")
     program = "from wheelsched.django.worker import app; print(app.tasks['default'].soft_timeout_s)"
     assert project.run("manage.py", "shell", "-v0", "-c", program) == "7\n"
+
+
+def test_a_worker_that_cannot_relay_does_not_start_unless_the_option_is_given(project, make_node, tmp_path):
+    (tmp_path / "token").write_text(admin_token := "wst_" + "a" * 43)
+    node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": tmp_path / "token"})
+    with Client(node.start(), token=admin_token) as admin:
+        token = str.__str__(admin.tokens.create("worker", scopes=["work"], tenant="default").token)
+    project.environment |= {"WHEELSCHED_URL": node.url, "WHEELSCHED_TOKEN": token}
+    worker = ("manage.py", "wheelsched", "worker", "--noreload", "--schedules", "skip")
+    assert "run manage.py migrate" in project.run(*worker, exit_code=2)
+    project.run("manage.py", "migrate")
+    assert "without --no-outbox" in project.run(*worker, "--no-outbox", exit_code=2)
+    assert "needs the scope produce for the queue 'default'" in project.run(*worker, exit_code=2)
+    append(project, "config/settings.py", "DATABASES = {}\n")
+    assert "Without a database, add 'outbox': False" in project.run(*worker, exit_code=2)
+    append(project, "config/settings.py", "TASKS['default']['OPTIONS'] = {'outbox': False}\n")
+    with project.worker(*worker):
+        assert "outbox_relay" not in project.log

@@ -1,4 +1,4 @@
-"""Tasks that a library enqueues from `post_save`, with the option `outbox`, on PostgreSQL with a real node and worker.
+"""Tasks that a library enqueues from `post_save`, on PostgreSQL with a real node and worker.
 
 `tests/release/check_wagtail.py` takes the same steps with a real application.
 """

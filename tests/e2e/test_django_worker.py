@@ -9,7 +9,7 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
-WORKER = ("manage.py", "wheelsched", "worker", "--noreload", "--no-outbox")
+WORKER = ("manage.py", "wheelsched", "worker", "--noreload")
 QUERYING_TASKS = """
 import pathlib, time
 
@@ -56,10 +56,10 @@ def test_no_task_gets_a_connection_that_a_database_restart_has_broken(tmp_path, 
         project = django_on(postgres, tmp_path)
         project.environment["WHEELSCHED_URL"] = node.url
         append(project, "config/settings.py", f"DATABASES['default'] |= {database}\n")
-        append(project, "config/settings.py", f"TASKS['default']['OPTIONS'] = {{'processes': {in_processes}}}\n")
+        append(project, "config/settings.py", f"TASKS['default']['OPTIONS'] = {{'processes': {in_processes}, 'outbox': False}}\n")
         append(project, "shop/tasks.py", QUERYING_TASKS)
         project.run("manage.py", "migrate")
-        with project.worker(*WORKER, "--slots", "3"):
+        with project.worker(*WORKER, "--no-outbox", "--slots", "3"):
             enqueue("hold_a_connection", *["count", "count_async"] * 3)
             check_succeeded(6)
             wait_until((project.folder / "held").exists, timeout_s=PATIENCE_S)
@@ -105,5 +105,6 @@ def test_a_step_and_a_result_that_fit_as_plain_text_also_fit_with_the_projects_c
     project = Project("django_shop", tmp_path, DJANGO_PYTHON, WHEELSCHED_URL=node.url)
     append(project, "config/settings.py", CODEC)
     append(project, "shop/tasks.py", LARGE_TASKS)
+    project.run("manage.py", "migrate")
     with project.worker(*WORKER):
         assert project.run("manage.py", "shell", "-c", RUN_EXPORTS).count("exported") == 4

@@ -157,6 +157,8 @@ def test_the_django_worker_runs_orm_handlers_and_survives_a_database_restart(
 @pytest.mark.slow
 def test_the_django_worker_reloads_under_debug(tmp_path: Path, node: NodeProcess) -> None:
     project = Project("django_shop", tmp_path, DJANGO_PYTHON, WHEELSCHED_URL=node.url, DEBUG="1")
+    with (project.folder / "config/settings.py").open("a") as settings:
+        settings.write('TASKS["default"]["OPTIONS"] = {"outbox": True}\n')
     with project.worker("manage.py", "wheelsched", "worker", "--no-outbox"), Client(node.url) as client:
         with (project.folder / "shop/tasks.py").open("a") as tasks:
             tasks.write('\n\n@app.task("new")\ndef new(job):\n    return "reloaded"\n')

@@ -277,3 +277,26 @@ def test_a_database_without_an_encoding_works(postgres, client):
     with psycopg.connect(postgres.url("ascii")) as connection:
         outbox.add(connection, NewJob("ship", "Zoë", job_key="k"))
     assert (Relay(outbox, client).flush(), payloads(client)) == (1, ["Zoë"])
+
+
+TEXT = "\N{LATIN CAPITAL LETTER L WITH STROKE}ukasz \N{THUMBS UP SIGN}"
+
+
+def use_latin1(engine):
+    if engine.name == "mysql":
+        with engine.begin() as connection:
+            connection.execute(sa.text("ALTER DATABASE CHARACTER SET latin1"))
+
+
+@pytest.mark.parametrize("url", ["mariadb"], indirect=True)
+def test_a_payload_arrives_unchanged_whatever_the_databases_character_set(engine, client):
+    use_latin1(engine)
+    commit(engine, outbox := create_outbox(engine), NewJob("ship", TEXT))
+    assert (Relay(outbox, client).flush(), payloads(client)) == (1, [TEXT])
+
+
+@pytest.mark.parametrize("url", ["postgresql", "mariadb"], indirect=True)
+def test_djangos_relay_commits_without_autocommit_and_its_table_holds_any_text(url, engine, node, client):
+    use_latin1(engine)
+    printed = subprocess.check_output([sys.executable, PROGRAM, "manual", url, node.url, TEXT])
+    assert (json.loads(printed), payloads(client), count_rows(engine)) == (1, [TEXT], 0)

@@ -1,4 +1,4 @@
-"""A stock Wagtail site on our Django backend with the option `outbox`. `.ci/wagtail` installs Wagtail and runs this file.
+"""A stock Wagtail site on our Django backend, without any options. `.ci/wagtail` installs Wagtail and runs this file.
 
 Wagtail enqueues from `post_save`, to update its search index. A task that runs before the commit either fails or indexes an old title.
 """
@@ -28,7 +28,7 @@ from .base import INSTALLED_APPS
 
 INSTALLED_APPS += ["django.contrib.postgres", "wheelsched.django"]
 DATABASES = {{"default": {database!r}}}
-TASKS = {{"default": {{"BACKEND": "wheelsched.django.Backend", "OPTIONS": {{"outbox": True}}}}}}
+TASKS = {{"default": {{"BACKEND": "wheelsched.django.Backend"}}}}
 """
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 from django.core import checks
-from django.db import transaction
 
 from wheelsched.django.checks import check_backends
 from wheelsched.django.conf import install_defaults
 from wheelsched.django.outbox import create_on_commit
+from wheelsched.django.transactions import call_on_commit, reject_transaction
 from wheelsched.worker.tasks import task
 
 
@@ -21,4 +21,5 @@ class WheelschedConfig(AppConfig):
     def ready(self) -> None:
         install_defaults()  # This also reports a misspelled key when the project starts.
         checks.register(check_backends)
-        task.add_to_transaction, task.call_on_commit = create_on_commit, transaction.on_commit
+        task.add_to_transaction, task.call_on_commit = create_on_commit, call_on_commit
+        task.reject_transaction = reject_transaction

@@ -1,4 +1,4 @@
-"""System checks of the setting `TASKS`. All are warnings, because a process that only enqueues may work in spite of them."""
+"""System checks of the setting `TASKS`. Most are warnings, because a process that only enqueues may work in spite of them."""
 
 from __future__ import annotations
 
@@ -28,12 +28,13 @@ def check_backends(**_: Any) -> list[Any]:
 
 
 def check_backend(alias: str) -> list[Any]:
-    """Return the warnings about `TASKS[alias]`, if that is one of our backends."""
+    """Return the messages about `TASKS[alias]`, if that is one of our backends."""
     try:
         backend = _load_backend(alias)
     except ImproperlyConfigured as error:
         return [checks.Warning(str(error), id="wheelsched.W001")]
-    return [] if backend is None else [checks.Warning(problem, id=f"wheelsched.{code}") for code, problem in _find_problems(backend)]
+    problems = () if backend is None else _find_problems(backend)
+    return [(checks.Error if code.startswith("E") else checks.Warning)(problem, id=f"wheelsched.{code}") for code, problem in problems]
 
 
 def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
@@ -46,7 +47,7 @@ def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
     if (problem := find_shared_queue(backend)) is not None:
         yield "W003", problem
     if (problem := find_missing_outbox(backend)) is not None:
-        yield "W004", problem
+        yield "E004", problem
     params = settings.TASKS[backend.alias]
     if params["BACKEND"].startswith("wheelsched."):  # A subclass may have keys of its own.
         for key in params:
@@ -60,10 +61,12 @@ def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
 
 
 def find_missing_outbox(backend: Any) -> str | None:
-    """Return what is wrong if `backend` has the option `outbox`, but no worker could relay its tasks."""
-    if backend.options.get("outbox") and not (apps.is_installed("wheelsched.django") and get_outbox_databases()):
-        remedy = "list wheelsched.django in INSTALLED_APPS, and a database in WHEELSCHED['OUTBOX_DATABASES']"
-        return f"TASKS[{backend.alias!r}] has the option outbox, but the project has no outbox; {remedy}"
+    """Return what is wrong if the tasks of `backend` go through the outbox, but the project has none."""
+    if backend.options.get("outbox", True) and not (apps.is_installed("wheelsched.django") and get_outbox_databases()):
+        return (
+            f"TASKS[{backend.alias!r}] needs an outbox, but the project has none; list wheelsched.django in INSTALLED_APPS and a database "
+            "in WHEELSCHED['OUTBOX_DATABASES'], and run migrate. Without a database, add 'outbox': False to the backend's OPTIONS"
+        )
     return None
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, connections
 
 from wheelsched.client import Client
 from wheelsched.client.access import AccessOptions
@@ -57,8 +57,10 @@ def install_defaults() -> None:
 
 
 def get_outbox_databases() -> list[str]:
-    """Return the aliases of the databases whose outbox the worker relays."""
-    return list(read_settings().get("OUTBOX_DATABASES", [DEFAULT_DB_ALIAS]))
+    """Return the aliases of the databases whose outbox the worker relays. A project without a database has none."""
+    if (listed := read_settings().get("OUTBOX_DATABASES")) is not None:
+        return list(listed)
+    return [] if connections.settings[DEFAULT_DB_ALIAS]["ENGINE"] == "django.db.backends.dummy" else [DEFAULT_DB_ALIAS]
 
 
 @functools.cache

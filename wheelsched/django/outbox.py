@@ -17,6 +17,7 @@ from django.utils import timezone
 
 from wheelsched.client import NewJob
 from wheelsched.django.conf import get_outbox_databases
+from wheelsched.django.transactions import choose_database
 from wheelsched.outbox import Outbox, RejectedRow
 from wheelsched.outbox.storage import DEFAULT_TABLE, TUNE_POSTGRESQL, Lease, ListedRow, NewRow, PendingRow, Rows, Storage, split_inserts
 
@@ -31,9 +32,9 @@ def create_on_commit(*jobs: NewJob, using: str | None = None) -> None:
 
     Args:
         jobs: The jobs, as from `task.new(payload)`.
-        using: The alias of the database that has the transaction. The default is `default`.
+        using: The alias of the database that has the transaction. By default it is found among `OUTBOX_DATABASES`.
     """
-    alias = using or DEFAULT_DB_ALIAS
+    alias = using or choose_database(preferred=DEFAULT_DB_ALIAS)
     if alias not in get_outbox_databases():
         raise ImproperlyConfigured(f"no worker relays the outbox of the database {alias!r}; add it to WHEELSCHED['OUTBOX_DATABASES']")
     if rows := get_outbox(alias)._build_rows(jobs):
@@ -76,6 +77,8 @@ class _DjangoStorage(Storage):
         connection = connections[self._alias]
         try:
             is_nested = connection.in_atomic_block  # as in a TestCase, whose transaction must keep its settings
+            if not is_nested and not connection.get_autocommit():
+                connection.set_autocommit(True)  # With the setting `AUTOCOMMIT` off, `atomic` would only make a savepoint.
             # On SQLite each statement commits by itself, so that an idle relay never takes the write lock.
             with transaction.atomic(using=self._alias) if connection.features.has_select_for_update else nullcontext():
                 if not is_nested and (statement := _FIRST_STATEMENTS.get(connection.vendor)):

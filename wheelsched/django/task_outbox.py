@@ -1,4 +1,4 @@
-"""The option `outbox` of the Tasks API's backend: which transaction a task joins, and how its result is found.
+"""How the Tasks API's backend adds a task to the outbox, and finds its result.
 
 A job's id depends on its tenant, which only a node can tell from a token, and enqueueing must work without a node. So the result has an id
 of its own, which is the row's idempotency key. That finds the row, and after the relay the job's id follows from it. The job has the
@@ -7,16 +7,13 @@ result's id as a label, for the worker.
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import logging
 import re
 import uuid
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections
 from msgspec import Raw
 
 from wheelsched.client import AsyncClient, Job, NewJob
@@ -27,11 +24,8 @@ from wheelsched.core.errors import RunAtTooFar
 from wheelsched.core.ids import format_job_id, keyed_job_id
 from wheelsched.core.limits import DELAY_S_MAX
 from wheelsched.django.conf import get_client, get_outbox_databases
-from wheelsched.django.connections import in_own_atomic_block
 from wheelsched.django.outbox import create_on_commit, get_outbox
-
-# Django's `LOGGING` applies to this logger. In a web process or a command, structlog would write to standard output.
-log = logging.getLogger("wheelsched.django")
+from wheelsched.django.transactions import choose_database
 
 RESULT_ID_LABEL: Final = "django.result_id"
 ENQUEUED_AT_LABEL: Final = "django.enqueued_at"
@@ -41,8 +35,7 @@ _RESULT_ID: Final = re.compile(_PREFIX + "[0-9a-f]{32}")
 
 def add_task(new: NewJob, run_after: datetime | None) -> tuple[str, datetime]:
     """Add a task's job to the outbox that is in the current transaction. Return the result's id and the time."""
-    in_transaction, relayed = _databases_in_transaction(), get_outbox_databases() or [DEFAULT_DB_ALIAS]
-    database = next((alias for alias in relayed if alias in in_transaction), relayed[0])
+    database = choose_database()
     if run_after is not None and (run_after - get_outbox(database)._now()).total_seconds() > DELAY_S_MAX:
         raise RunAtTooFar(f"run_after {run_after.isoformat()} is more than 366 days ahead; use a schedule, or enqueue the task later")
     now = datetime.now(UTC)
@@ -53,30 +46,7 @@ def add_task(new: NewJob, run_after: datetime | None) -> tuple[str, datetime]:
         result_id = _PREFIX + hashlib.sha256(new.idempotency_key.encode()).hexdigest()[:32]
         labels = {RESULT_ID_LABEL: result_id}
     create_on_commit(new.replace(idempotency_key=result_id, labels={**(new.labels or {}), **labels}), using=database)
-    if in_transaction and database not in in_transaction:
-        _warn_once(in_transaction[0], "add that database to WHEELSCHED['OUTBOX_DATABASES'], and migrate it")
     return result_id, now
-
-
-def warn_if_in_transaction() -> None:
-    """Warn, once for each database, that a task which bypasses the outbox does not wait for the current transaction."""
-    if in_transaction := _databases_in_transaction():
-        _warn_once(in_transaction[0], "add 'outbox': True to the backend's OPTIONS in TASKS")
-
-
-@functools.cache
-def _warn_once(database: str, remedy: str) -> None:
-    problem = f"a task does not join the transaction in the database {database!r}, so it may run before the commit or after a rollback"
-    log.warning("%s: %s; %s", "task_enqueued_in_transaction", problem, remedy)
-
-
-def _databases_in_transaction() -> list[str]:
-    """Return the databases in which the application has a transaction, through `atomic` or by turning autocommit off."""
-    return [
-        connection.alias
-        for connection in connections.all(initialized_only=True)
-        if (in_own_atomic_block(connection) if connection.in_atomic_block else connection.connection and not connection.autocommit)
-    ]
 
 
 def is_outbox_id(result_id: Any) -> bool:

@@ -172,6 +172,8 @@ class App(LoadableApp):
         self._loop: asyncio.AbstractEventLoop | None = None
         # The worker command sets this. Running the command line again is safe only if it is known to do nothing else.
         self._restart_command: handover.Command | None = None
+        # A framework may set this. The worker command calls it with the outboxes that it will relay and a client, and it may raise.
+        self._check_relays: Callable[[Any, Any], None] | None = None
         self._processes = processes
         self._on_dead: list[dead_jobs.DeadHook] = []
         self._retry, self._time_zone = checked_task_options("*", {"retry": retry})["retry"], time_zone

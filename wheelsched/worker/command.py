@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pkgutil import resolve_name
+from typing import Final
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client
@@ -33,6 +34,8 @@ from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules, unowned_remedy
+
+_CHECK_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +113,14 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
         if options.monitor is not None:
             stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))
-        for outbox in [outbox for name in options.outboxes for outbox in _load_outboxes(name)]:
-            urls = settings.base_urls if options.url is None else options.url
+        outboxes = [outbox for name in options.outboxes for outbox in _load_outboxes(name)]
+        urls, access = settings.base_urls if options.url is None else options.url, _access_with(options.access, settings.access)
+        if app._check_relays is not None:
+            with Client(urls, timeout_s=_CHECK_TIMEOUT_S, retries=0, **access) as client:
+                app._check_relays(outboxes, client)
+        for outbox in outboxes:
             # The client is left open, because a relay that is stuck in a request may outlive this block.
-            relay = Relay(outbox, Client(urls, codec=settings.codec, **_access_with(options.access, settings.access)))
+            relay = Relay(outbox, Client(urls, codec=settings.codec, **access))
             stack.enter_context(relay.running())
             watchdog.watch_relay(relay)
         say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")

@@ -16,11 +16,11 @@ from django.core.management import call_command
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
-from shop.tasks import task
+from shop.tasks import ship, task
 
 from wheelsched.client import RetryPolicy
 from wheelsched.core.errors import RunAtTooFar
-from wheelsched.django import Backend, app, task_outbox
+from wheelsched.django import Backend, app, create_on_commit
 from wheelsched.django.backend import register_handlers
 from wheelsched.django.conf import get_client
 from wheelsched.django.models import OutboxRow
@@ -68,7 +68,6 @@ class WithNode:
 
     def setUp(self):
         self.node = self.enterContext(SyncTestNode(settings={"cluster": {"group_count": 1}}))
-        task_outbox._warn_once.cache_clear()
 
     def add_hook(self, kind, hook):
         self.addCleanup(getattr(app._hooks, kind).remove, getattr(app, kind)(hook))
@@ -117,25 +116,54 @@ class Transactions(WithNode, TransactionTestCase):
                 echo.enqueue(aliases[0])
         self.assertEqual(self.run_tasks(), ["default"])
 
-    def test_a_transaction_in_a_database_without_an_outbox_gets_a_warning(self):
-        with with_outboxes("default"), self.assertLogs("wheelsched.django") as logs, transaction.atomic(using="orders"):
-            echo.enqueue(1)
-        self.assertRegex(logs.output[0], "'orders'.*OUTBOX_DATABASES")
+    def test_a_transaction_in_a_database_without_an_outbox_is_rejected(self):
+        with with_outboxes("default"), transaction.atomic(using="orders"):
+            for enqueue in (echo.enqueue, ship.delay_on_commit):
+                self.assertRaisesRegex(ImproperlyConfigured, "'orders'.*OUTBOX_DATABASES", enqueue, 1)
+            ship.options(using="default").delay_on_commit(1)
+        self.assertEqual(len(self.node.jobs()), 1)
 
-    def test_a_transaction_without_the_option_gets_one_warning(self):
-        with with_options(), self.assertLogs("wheelsched.django") as logs, rolled_back():
-            echo.enqueue(1)
-            echo.enqueue(1)
-        self.assertEqual((len(logs.output), self.run_tasks()), (1, [1, 1]))
-        self.assertRegex(logs.output[0], "task_enqueued_in_transaction.*'outbox': True")
+    def test_a_function_joins_the_transaction_of_a_second_database(self):
+        with rolled_back("orders"):
+            ship.delay_on_commit(1)
+            create_on_commit(ship.new(2))
+            with app.running_eagerly(), patch.object(ship.task, "handler", side_effect=AssertionError):
+                ship.delay_on_commit(3)
+        self.assertEqual(self.node.jobs(), [])
 
-    def test_a_task_that_is_safe_or_has_opted_out_gets_no_warning(self):
-        with self.assertNoLogs("wheelsched.django"):
-            with with_options(), transaction.atomic():
-                transaction.on_commit(lambda: echo.enqueue(1))
-            for outbox in (False, True):
-                with with_options(outbox=outbox), transaction.atomic():
-                    echo.enqueue(1)
+    def test_of_two_transactions_a_function_joins_the_default_one(self):
+        with with_outboxes("orders", "default"), transaction.atomic(), rolled_back("orders"):
+            ship.delay_on_commit(1)
+        self.node.assert_created(ship, count=1)
+
+    def test_a_job_cannot_be_enqueued_at_once_in_a_transaction(self):
+        for alias in self.databases:
+            with transaction.atomic(using=alias):
+                for enqueue, remedy in (
+                    (ship.delay, "delay_on_commit"),
+                    (ship.task.create_blocking, "create_on_commit"),
+                    (ship.fan_out_blocking, "transaction.on_commit"),
+                ):
+                    self.assertRaisesRegex(transaction.TransactionManagementError, f"'{alias}'.*{remedy}", enqueue, 1)
+                transaction.on_commit(lambda: ship.delay(2), using=alias)
+                get_client().jobs.create_many([ship.new(3)])
+        self.node.assert_created(ship, count=4)
+
+    def test_without_autocommit_a_job_can_be_enqueued_at_once_only_after_the_commit(self):
+        transaction.set_autocommit(False)
+        try:
+            ship.delay_on_commit(1)
+            self.assertRaises(transaction.TransactionManagementError, ship.delay, 2)
+            transaction.commit()
+            ship.delay(3)
+        finally:
+            transaction.set_autocommit(True)
+        self.node.assert_created(ship, count=2)
+
+    def test_a_task_that_has_opted_out_ignores_the_transaction(self):
+        with with_options(outbox=False), rolled_back():
+            echo.enqueue(1)
+        self.assertEqual(self.run_tasks(), [1])
 
 
 class Results(WithNode, TestCase):
@@ -165,8 +193,10 @@ class Results(WithNode, TestCase):
 
     def test_a_result_outlives_the_option(self):
         result = self.finish(echo.enqueue(1))
-        with with_options():
+        with with_options(outbox=False):
             self.assertEqual(echo.get_result(result.id).return_value, 1)
+            result = self.finish(echo.enqueue(2))
+        self.assertEqual(echo.get_result(result.id).return_value, 2)
 
     def test_a_rejected_row_is_a_failed_task_until_it_is_retried(self):
         result = echo.enqueue(1)
@@ -207,9 +237,12 @@ class Results(WithNode, TestCase):
         self.assertEqual(self.finish(echo.enqueue("x" * 500_000)).args, ["x" * 500_000])
         self.assertRaisesRegex(ValueError, "the outbox allows", echo.enqueue, "x" * 1_100_000)
 
-    def test_the_transaction_of_a_test_gets_no_warning(self):
-        with with_options(), self.assertNoLogs("wheelsched.django"):
+    def test_the_transaction_of_a_test_does_not_keep_a_job_from_being_enqueued_at_once(self):
+        with with_outboxes("default"):
+            ship.delay(1)
             echo.enqueue(1)
+        with transaction.atomic():
+            self.assertRaises(transaction.TransactionManagementError, ship.delay, 2)
 
     def test_waiting_jobs_run_after_their_task_has_become_a_function(self):
         for outbox in (False, True):
@@ -314,8 +347,9 @@ class Checks(SimpleTestCase):
 
     def test_an_outbox_that_no_worker_relays_is_reported(self):
         with with_outboxes():
-            (warning,) = self.warnings_of(default=OURS | {"OPTIONS": {"outbox": True}})
-        self.assertIn("W004", warning)
+            with override_settings(TASKS={"default": OURS}):
+                self.assertEqual([(message.id, message.is_serious()) for message in checks.run_checks()], [("wheelsched.E004", True)])
+            self.assertEqual(self.warnings_of(default=OURS | {"OPTIONS": {"outbox": False}}), [])
 
     def test_a_key_that_the_backend_ignores_is_reported(self):
         for key, value in (("outbox", True), ("OPTION", {"outbox": True}), ("ENQUEUE_ON_COMMIT", True)):
@@ -340,7 +374,7 @@ class Checks(SimpleTestCase):
 
     def test_the_backend_reports_for_itself_if_our_application_is_not_installed(self):
         with override_settings(TASKS={"default": OURS, "mail": OURS}), patch("django.apps.apps.is_installed", return_value=False):
-            self.assertEqual([message.id for message in Backend("mail", OURS).check()], ["wheelsched.W003"])
+            self.assertEqual([message.id for message in Backend("mail", OURS).check()], ["wheelsched.W003", "wheelsched.E004"])
 
     def test_the_option_takes_only_a_boolean(self):
         with self.assertRaisesMessage(ImproperlyConfigured, "outbox='orders'; it must be True or False"):

@@ -49,6 +49,7 @@ def set_up_django():
     database |= {"HOST": parts.query.get("host") or parts.query.get("unix_socket", ""), "PORT": parts.query.get("port", "")}
     if dialect == "mysql":
         database["OPTIONS"] = {"ssl_disabled": True}
+    database["AUTOCOMMIT"] = command != "manual"
     settings.configure(DATABASES={"default": database}, INSTALLED_APPS=["wheelsched.django"], USE_TZ=True)
     django.setup()
     connection_created.connect(lambda connection, **_: count_steps(connection.connection), weak=False)
@@ -191,6 +192,22 @@ def migrate_django(_library):
     return [*counts, flush()]
 
 
+def relay_without_autocommit(text):
+    """Migrate, and relay a job with the payload `text` in a project whose `AUTOCOMMIT` is off. Return how many jobs that created."""
+    from django.core.management import call_command
+    from django.db import connection
+
+    from wheelsched.django import create_on_commit
+
+    connection.set_autocommit(True)
+    call_command("migrate", verbosity=0)
+    connection.close()
+    create_on_commit(NewJob("ship", text))
+    connection.commit()
+    return Relay(open_outbox("django"), Client(node_url)).flush()
+
+
 sa.event.listen(engine, "connect", count_steps)
 set_up_django()
-print(json.dumps({"kill": kill_relays, "cost": measure_costs, "migrate": migrate_django}[command](*arguments)))
+commands = {"kill": kill_relays, "cost": measure_costs, "migrate": migrate_django, "manual": relay_without_autocommit}
+print(json.dumps(commands[command](*arguments)))

@@ -19,7 +19,7 @@ from importlib import import_module
 import django
 from django.conf import settings
 
-backend = {"BACKEND": "wheelsched.django.Backend", "QUEUES": ["default"], "OPTIONS": {"retry": {"max_attempts": 3}}}
+backend = {"BACKEND": "wheelsched.django.Backend", "QUEUES": ["default"], "OPTIONS": {"retry": {"max_attempts": 3}, "outbox": False}}
 settings.configure(INSTALLED_APPS=["wheelsched.django"], TASKS={"default": backend})
 django.setup()
 from wheelsched.testing import SyncTestNode

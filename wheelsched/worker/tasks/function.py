@@ -84,7 +84,11 @@ class Function(Generic[A, R]):
         return changed
 
     def delay(self, /, *args: A.args, **kwargs: A.kwargs) -> client.Job:
-        """Enqueue a call with these `args` and `kwargs`, and block until its job is stored. In async code, use `delay_async`."""
+        """Enqueue a call with these `args` and `kwargs`, and block until its job is stored. In async code, use `delay_async`.
+
+        Inside a Django transaction this raises `TransactionManagementError`, so use `delay_on_commit` there.
+        """
+        self.task._require_no_transaction("delay", "delay")
         return self.task._producer.call_blocking("delay_async", self.task._creating(self.new(*args, **kwargs)), blocking_method="delay")
 
     async def delay_async(self, /, *args: A.args, **kwargs: A.kwargs) -> client.Job:

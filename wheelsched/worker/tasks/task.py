@@ -62,6 +62,11 @@ _MESSAGE_LENGTH_MAX: Final = 1_000
 # `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
 call_on_commit: Callable[..., None] | None = None
+# It also sets this, which takes a method's name and the remedy, and raises inside the application's transaction.
+reject_transaction: Callable[[str, str], None] | None = None
+_USE_ON_COMMIT: Final = (
+    "use {}_on_commit. If you need the job's id, enqueue from transaction.on_commit, and if it must not wait, use client.jobs.create"
+)
 _ALTERNATIVES: Final = {
     "delay": "create_blocking(payload)",
     "delay_async": "await create(payload)",
@@ -299,6 +304,7 @@ class Task(Generic[R, P]):
 
     def create_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
         """Enqueue a job with the given `payload` and `queue`, like `create`, and block until it is stored."""
+        self._require_no_transaction("create_blocking", "create")
         return self._producer.call_blocking("create", self._creating(self.new(payload, queue=queue, **options)))
 
     def create_on_commit(
@@ -306,7 +312,7 @@ class Task(Generic[R, P]):
     ) -> None:
         """In a Django project, enqueue a job with the given `payload` and `queue` if and only if the current transaction commits.
 
-        The job is written to the outbox of the database with the alias `using`, which defaults to `default`.
+        The job is written to the outbox of the database that has the transaction. If several have one, `using` names its alias.
         """
         if add_to_transaction is None or call_on_commit is None:
             raise RuntimeError("create_on_commit needs wheelsched.django in INSTALLED_APPS; without Django, use wheelsched.outbox")
@@ -325,7 +331,13 @@ class Task(Generic[R, P]):
 
     def fan_out_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> BlockingFanOut:
         """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
+        if reject_transaction is not None:
+            reject_transaction("fan_out_blocking", "fan out from transaction.on_commit, or in a job from delay_on_commit")
         return BlockingFanOut(TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=True))
+
+    def _require_no_transaction(self, method: str, verb: str) -> None:
+        if reject_transaction is not None:
+            reject_transaction(f"{method} of task {self._title!r}", _USE_ON_COMMIT.format(verb))
 
     def _creating(self, new: NewJob) -> Call[client.Job]:
         return lambda client: self._producer.create(client, new)

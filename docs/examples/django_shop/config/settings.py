@@ -13,4 +13,4 @@ else:
 INSTALLED_APPS = ["shop", "wheelsched.django"]
 WHEELSCHED = {"SLOTS": 4}  # optional
 
-TASKS = {"default": {"BACKEND": "wheelsched.django.Backend", "QUEUES": ["default"], "OPTIONS": {"outbox": True}}}
+TASKS = {"default": {"BACKEND": "wheelsched.django.Backend", "QUEUES": ["default"]}}
