@@ -9,7 +9,7 @@ const STEP_MS = 200;
 const SINGLE_STEPS = {
   return: () => 1,
   error: () => Promise.reject(new Error("declined")),
-  "failed-save": () => Symbol(),
+  "failed-save": () => () => "a function has not run",
   "ctrl-c": (path) => promisify(execFile)("sh", ["-c", ': > "$0"; exec sleep 600', path]),
 };
 

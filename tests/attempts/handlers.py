@@ -16,7 +16,7 @@ from wheelsched.worker import App
 QUEUES = ("cells", "soft-timeout", "lost-lease")
 SETTINGS = {"slots": 10, "lease_s": 12, "grace_s": 6}
 STEP_S = 0.2
-SINGLE_STEPS = {"return": lambda: 1, "error": lambda: 1 / 0, "failed-save": object}
+SINGLE_STEPS = {"return": lambda: 1, "error": lambda: 1 / 0, "failed-save": lambda: map(print, "not run")}
 
 
 def program(cell):

@@ -1,15 +1,12 @@
 """An interruption reaches the handler itself, spares the running steps, and causes a warning if it may have lost work."""
 
 import asyncio
-import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 
 import pytest
-import sqlalchemy as sa
-from sqlalchemy.orm import Session
 from structlog.testing import capture_logs
 
 from tests.attempts.test_steps import fail, hang, in_group, virtual_deadlines  # noqa: F401
@@ -260,28 +257,8 @@ async def test_a_pool_process_skips_no_step_in_its_threads():
     assert results == [[0, 1, 2]] * 2
 
 
-@pytest.mark.parametrize("commits", [False, True])
-@pytest.mark.parametrize("library", ["sqlite3", "SQLAlchemy"])
-async def test_a_step_in_an_open_transaction_gets_one_warning(logged, library, commits):
-    def handle(job):
-        def book():
-            if library == "sqlite3":
-                job.state.db.execute("SAVEPOINT booking")
-            else:
-                job.state.db.connection()
-            if commits:
-                job.state.db.commit()
-
-        engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
-        with closing(sqlite3.connect(":memory:") if library == "sqlite3" else Session(engine)) as job.state.db:
-            for name in "ab":
-                job.step_blocking(name, book)
-
-    assert ((await perform(handle)).outcome, logged()) == ("succeeded", [] if commits else ["checkpoint_in_transaction"])
-
-
 async def test_a_step_whose_result_could_not_be_saved_can_call_the_same_function_for_another(logged):
-    export = partial(next, iter([object(), "smaller"]))
+    export = partial(next, iter([map(print, "ab"), "smaller"]))
 
     async def handle(job):
         with suppress(TypeError):

@@ -5,12 +5,8 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any
 
 import pytest
-from pydantic import BaseModel, SecretStr, field_serializer
-from structlog.testing import capture_logs
 
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.model.formats import format_unavailable
@@ -241,54 +237,3 @@ def test_the_test_node_rejects_a_return_after_the_jobs_timeout_as_a_real_node_do
     with SyncTestNode() as node:
         node.client.jobs.create("q", timeout_s=of_job)
         assert node.work_off(app)[0].status == status
-
-
-class Login(BaseModel):
-    password: SecretStr
-
-
-class RevealedLogin(Login):
-    @field_serializer("password")
-    def reveal(self, password):
-        return password.get_secret_value()
-
-
-@pytest.mark.parametrize("kind", [list[Login], Any])
-async def test_a_step_with_a_masked_secret_succeeds_with_a_warning(kind):
-    with capture_logs() as logs:
-        end = await perform(lambda job: job.step_blocking("generate", lambda: [Login(password="made-up")], kind))
-    assert (end.result, [line["event"] for line in logs]) == ([{"password": "**********"}], ["step_secret_not_saved"])
-
-
-async def test_using_a_masked_secret_raises_in_every_attempt():
-    def handle(job):
-        login = job.step_blocking("outer", lambda: job.step_blocking("inner", lambda: Login(password="made-up"), Login), Login)
-        job.log(repr(login))
-        return f"Bearer {login.password.get_secret_value()}"
-
-    first = await perform(handle)
-    for end in (first, await perform(handle, checkpoint=first.job.checkpoint)):
-        assert "only the mask of this secret" in end.error["message"]
-        assert end.log[-1].message == "Login(password=SecretStr('**********'))"
-
-
-async def test_a_secret_that_its_model_reveals_is_saved():
-    end = await perform(lambda job: job.step_blocking("generate", lambda: RevealedLogin(password="made-up"), RevealedLogin))
-    assert end.result == {"password": "made-up"}
-
-
-@dataclass
-class Charge:
-    cents: int
-
-
-@dataclass
-class CardCharge(Charge):
-    brand: str
-
-
-@pytest.mark.parametrize(("result", "events"), [(Charge(1), []), (CardCharge(1, "visa"), ["step_result_changed"])])
-async def test_a_result_that_loses_fields_is_saved_with_a_warning(result, events):
-    with capture_logs() as logs:
-        end = await perform(lambda job: job.step_blocking("charge", lambda: result, Charge))
-    assert (end.result, [line["event"] for line in logs]) == ({"cents": 1}, events)

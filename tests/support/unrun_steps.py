@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.worker import App
 
 app = App("http://127.0.0.1:1", wait_s=0.1, slots=1)
@@ -20,13 +21,13 @@ def coroutine():
     return unstarted
 
 
-FUNCTIONS = {"coroutine": coroutine, "generator": pay_lazily, "unencodable": object, "expression": lambda: (each for each in ())}
+FUNCTIONS = {"coroutine": coroutine, "generator": pay_lazily, "large": lambda: "x" * 70_000, "expression": lambda: (each for each in ())}
 
 
 def run_steps(job):
     *earlier, (name, kind) = job.payload
     for earlier_name, earlier_kind in earlier:
-        with suppress(TypeError):
+        with suppress(TypeError, PayloadTooLarge):
             job.step_blocking(earlier_name, FUNCTIONS[earlier_kind])
     job.step_blocking(name, FUNCTIONS[kind])
 

@@ -6,6 +6,7 @@ import os
 import signal
 from contextlib import suppress
 
+from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.worker import App, SoftTimeout
 
 app = App("http://127.0.0.1:1", wait_s=0.1, slots=1, processes=True)
@@ -14,7 +15,7 @@ app = App("http://127.0.0.1:1", wait_s=0.1, slots=1, processes=True)
 def charge(path):
     with open(path, "a") as file:
         print("charged", file=file)
-    return object()
+    return "x" * 70_000
 
 
 @app.task("unsaved")
@@ -24,7 +25,7 @@ def unsaved(job):
 
 @app.task("killed")
 def killed(job):
-    with suppress(TypeError):
+    with suppress(PayloadTooLarge):
         job.step_blocking("charge", lambda: charge(job.payload))
     os.kill(os.getpid(), signal.SIGKILL)  # as the worker does at a timeout
 
@@ -32,8 +33,8 @@ def killed(job):
 @app.task("recovered")
 def recovered(job):
     if job.attempt == 1:
-        with suppress(TypeError):
-            job.step_blocking("read", object)
+        with suppress(PayloadTooLarge):
+            job.step_blocking("read", lambda: "x" * 70_000)
     first_attempt = job.step_blocking("read", lambda: job.attempt)
     if job.attempt == 1:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -19,6 +19,7 @@ from wheelsched.django.conf import get_app, get_outbox_databases, read_settings
 from wheelsched.django.connections import allowing_queries, manage_connections
 from wheelsched.django.outbox import get_outbox
 from wheelsched.django.pools import watch_pools
+from wheelsched.django.writes import watch_writes
 from wheelsched.worker import App, load_app
 
 APP_NAME: Final = f"{__name__}:app"
@@ -40,6 +41,7 @@ def load_project() -> App:
     if not apps.ready:
         django.setup()
     watch_pools()
+    watch_writes()
     app = _choose_app(_import_tasks())
     app._hooks.around.insert(0, manage_connections)  # outermost, because other hooks may use the database
     app._hooks.lifecycle_context = allowing_queries

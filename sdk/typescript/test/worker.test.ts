@@ -234,7 +234,7 @@ test("checkpoints carry growing numbers, and a resent one keeps its number", asy
 test("a shutdown does not repeat a step whose result cannot be saved", async (t) => {
   let hasCharged = false;
   const handler: Handler = async (job, signal) => {
-    await job.step("charge", () => ({ toJSON: () => assert.fail("not JSON") })).catch(() => {});
+    await job.step("charge", () => () => "a function").catch(() => {});
     hasCharged = true;
     await new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
   };
@@ -294,13 +294,40 @@ test("a save is retried for longer than a minute", async (t) => {
   assert.equal((await outcomes())[0]?.result, 1);
 });
 
-test("a step's result that JSON changes is saved, with one warning", async (t) => {
-  const logged = t.mock.method(console, "error", () => {});
-  const handler: Handler = async (job) => [await job.step("a", () => ({ n: [1] })), await job.step("b", () => ({ tags: new Set([1]) }))];
-  const { outcomes } = await work(t, [{}, {}], handler);
-  assert.deepEqual((await outcomes())[0]?.result, [{ n: [1] }, { tags: {} }]);
-  assert.equal(logged.mock.callCount(), 1);
-  assert.match(String(logged.mock.calls[0]?.arguments[1]), /step "b" .* returned an instance of Set/);
+test("a step is saved whatever its result's type, and what JSON has lost throws in every attempt", async (t) => {
+  const circular: Record<string, unknown> = {};
+  circular.self = circular;
+  let calls = 0;
+  const handler: Handler = async (job) => {
+    const found = await job.step("find", () => ({ call: ++calls, tags: new Set([1]), scores: [1, Number.NaN], at: new Date(0) }));
+    const response = await job.step("send", () => circular);
+    await job.saveCheckpoint({ position: 1 });
+    assert.throws(() => found.tags.has(1), /result.tags of step "find" has no JSON form/);
+    assert.throws(() => (found.scores[1] as number) + 1, /result.scores.1 of step/);
+    assert.throws(() => response.self, /result of step "send"/);
+    return { seen: [found.call, found.scores[0], found.at], checkpoint: job.checkpoint };
+  };
+  const run = async (checkpoint?: unknown) => (await (await work(t, [{ checkpoint }], handler)).outcomes())[0]?.result;
+  const first = (await run()) as { seen: unknown; checkpoint: unknown };
+  assert.deepEqual(first.seen, [1, 1, "1970-01-01T00:00:00.000Z"]);
+  assert.deepEqual(await run(first.checkpoint), first);
+});
+
+test("a checkpoint keeps the saved steps, unless it clears them", async (t) => {
+  const handler: Handler = async (job) => {
+    const copy = job.checkpoint as object;
+    await job.step("mail", () => 2);
+    await job.saveCheckpoint({ position: 1 });
+    assert.deepEqual(job.checkpoint, { position: 1, steps: { charge: 1, mail: 2 } });
+    await job.saveCheckpoint({ ...copy, position: 2 });
+    assert.deepEqual(job.checkpoint, { position: 2, steps: { charge: 1, mail: 2 } });
+    for (const state of [3, null, { steps: 3 }]) await assert.rejects(job.saveCheckpoint(state), /this job has saved steps/);
+    await job.saveCheckpoint({ steps: {} });
+    await job.saveCheckpoint(3);
+    return job.checkpoint;
+  };
+  const { outcomes } = await work(t, [{ checkpoint: { steps: { charge: 1 } } }], handler);
+  assert.equal((await outcomes())[0]?.result, 3);
 });
 
 test("a step is not saved if a step inside it was refused", async (t) => {
@@ -366,7 +393,7 @@ for (const kind of ["checkpoint", "step"]) {
       void worker.close();
       try {
         for (let item = 0; ; item++) {
-          await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint(null));
+          await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint({}));
           signal.throwIfAborted();
         }
       } finally {
@@ -551,7 +578,7 @@ test("a release that keeps failing does not delay the exit for a whole lease", a
 
 test("a step whose result could not be saved can call the same function for another", async (t) => {
   const logged = t.mock.method(console, "error", () => {});
-  const results = [Symbol(), "smaller"];
+  const results = [() => {}, "smaller"];
   const read = () => results.shift();
   const { outcomes } = await work(t, [{}], (job) => job.step("read", read).catch(() => job.step("read", read)));
   assert.equal((await outcomes())[0]?.result, "smaller");

@@ -78,8 +78,21 @@ def place_order():
 @tasks.task
 def order_in_steps(is_atomic_outside):
     with transaction.atomic() if is_atomic_outside else nullcontext():
+        Order.objects.create()
+        current_job().step_blocking("read", Order.objects.count)
         for name in ("first", "second"):
             current_job().step_blocking(name, transaction.atomic(lambda: Order.objects.create().pk))
+
+
+@tasks.task
+def order_in_a_loop(commits):
+    place = transaction.atomic(lambda: Order.objects.create() and not commits and job.save_checkpoint_blocking(position))
+    job = current_job()
+    for position in range(job.checkpoint or 0, 2):
+        place()
+        with transaction.atomic():
+            Order.objects.count()
+            job.save_checkpoint_blocking(position)
 
 
 class WithNode:
@@ -87,7 +100,24 @@ class WithNode:
         self.node = self.enterContext(SyncTestNode())
 
 
-@override_settings(TASKS={"default": {"BACKEND": "wheelsched.django.Backend"}})
+class Steps(WithNode, TransactionTestCase):
+    def test_a_step_is_saved_unless_it_leaves_a_write_uncommitted(self):
+        check_steps(self)
+
+
+def check_steps(test):
+    order_in_steps.enqueue(False)
+    order_in_a_loop.enqueue(True)
+    test.assertEqual([end.status for end in test.node.work_off()], ["SUCCEEDED"] * 2)
+    for task, argument, checkpoint in ((order_in_steps, True, {"steps": {"read": 6}}), (order_in_a_loop, False, None)):
+        task.enqueue(argument)
+        with test.assertLogs(API, "ERROR"):
+            (end,) = test.node.work_off()
+        test.assertEqual((end.status, end.error["type"], end.job.checkpoint), ("DEAD", "CheckpointNotSaved", checkpoint))
+        test.assertIn("Django database 'default'", end.error["message"])
+
+
+@override_settings(TASKS={"default": {"BACKEND": "wheelsched.django.Backend", "OPTIONS": {"outbox": False}}})
 class TasksApi(WithNode, TestCase):
     def finish(self, result):
         self.node.work_off(app)
@@ -165,11 +195,8 @@ class TasksApi(WithNode, TestCase):
         result = divide.enqueue(1, 1)
         self.assertEqual((self.finish(result).return_value, divide.get_result(result.id).args), (1.5, [6, 4]))
 
-    def test_a_step_inside_a_transaction_gets_one_warning(self):
-        for is_atomic_outside in (False, True):
-            with capture_logs() as logs:
-                self.assertEqual(self.finish(order_in_steps.enqueue(is_atomic_outside)).status, "SUCCESSFUL")
-            self.assertEqual([line["event"] for line in logs].count("checkpoint_in_transaction"), is_atomic_outside)
+    def test_the_end_of_an_atomic_block_counts_as_a_steps_commit_in_a_test_case(self):
+        check_steps(self)
 
     def test_a_task_that_exits_fails_at_once(self):
         with self.assertLogs(API, "ERROR"):  # Django logs when it receives task_finished

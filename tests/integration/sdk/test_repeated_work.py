@@ -82,14 +82,13 @@ async def test_the_next_worker_continues_a_fan_out_that_a_shutdown_has_interrupt
         assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
 
 
-@pytest.mark.parametrize("result", [object(), "x" * 70_000], ids=["not JSON", "too large"])
 @pytest.mark.parametrize("kind", ["async", "plain", "wrapped"])
-def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind, result):
+def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind):
     app, charges = App(), []
 
     def charge():
         charges.append(1)
-        return result
+        return "x" * 70_000
 
     async def with_await(job):
         await job.step("charge", charge)
@@ -115,8 +114,8 @@ async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(coun
         @app.task("q")
         async def handle(job):
             try:
-                await job.step("charge", lambda: object() if charges.append(1) or len(charges) == 1 else "charged again")
-            except TypeError:
+                await job.step("charge", lambda: "x" * 70_000 if charges.append(1) or len(charges) == 1 else "charged again")
+            except PayloadTooLarge:
                 raise Snooze(0, count=count) from None
 
         job = await client.jobs.create("q")
@@ -132,8 +131,8 @@ async def test_a_shutdown_does_not_repeat_a_step_whose_result_cannot_be_saved():
 
         @app.task("q")
         async def handle(job):
-            with suppress(TypeError):
-                await job.step("charge", object)
+            with suppress(PayloadTooLarge):
+                await job.step("charge", lambda: "x" * 70_000)
             has_charged.set()
             await asyncio.Event().wait()
 

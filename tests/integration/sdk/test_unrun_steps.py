@@ -16,9 +16,9 @@ CASES = [
     ([("refund", "generator")], NOT_RUN),
     ([("refund", "coroutine"), ("refund", "coroutine")], NOT_RUN),
     ([("refund", "expression")], DONE),
-    ([("refund", "coroutine"), ("refund", "unencodable")], DONE),
-    ([("refund", "unencodable"), ("refund", "coroutine")], DONE),
-    ([("refund", "unencodable"), ("mail", "coroutine")], DONE),
+    ([("refund", "coroutine"), ("refund", "large")], DONE),
+    ([("refund", "large"), ("refund", "coroutine")], DONE),
+    ([("refund", "large"), ("mail", "coroutine")], DONE),
 ]
 
 

@@ -1,4 +1,7 @@
-"""The checkpoint of a running attempt, and the steps that `Job.step` records in it as `{"steps": {name: result}}`."""
+"""The checkpoint of a running attempt, and the steps that `Job.step` records in it as `{"steps": {name: result}}`.
+
+`{"step_losses": {name: loss}}` says what JSON could not keep of some results, as `step_results.py` explains.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,10 @@ from typing import Any, Final
 
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.payloads.step_results import SavedStep
 
 _STEPS: Final = "steps"
+_LOSSES: Final = "step_losses"
 
 
 class Checkpoints:
@@ -27,9 +32,26 @@ class Checkpoints:
         return decode_json(self._saved)
 
     def save(self, state: Any, send: Callable[[bytes], Future[None]]) -> Future[None]:
-        """Start to save `state`. `send` must keep its requests in order."""
+        """Start to save `state` together with the saved steps. `send` must keep its requests in order."""
         checkpoint = bytes(encode_json(state))
+        with self._lock:
+            return self._store(self._with_saved_steps(checkpoint), send)
 
+    def _with_saved_steps(self, checkpoint: bytes) -> bytes:
+        if b'"steps"' not in self._newest or not isinstance(before := decode_json(self._newest), dict):
+            return checkpoint
+        if not isinstance(steps := before.get(_STEPS), dict) or not steps:
+            return checkpoint
+        if not isinstance(state := decode_json(checkpoint), dict) or not isinstance(given := state.get(_STEPS, steps), dict):
+            raise TypeError('this job has saved steps, which its checkpoint keeps in "steps"; save a dictionary, such as {"position": 7}')
+        # The handler may have copied the checkpoint before this attempt's latest steps. Only an empty dictionary clears them.
+        state[_STEPS] = given and {**{name: result for name, result in steps.items() if name in self._step_names}, **given}
+        state.pop(_LOSSES, None)
+        if losses := {name: loss for name, loss in before.get(_LOSSES, {}).items() if name in state[_STEPS]}:
+            state[_LOSSES] = losses
+        return bytes(encode_json(state))
+
+    def _store(self, checkpoint: bytes, send: Callable[[bytes], Future[None]]) -> Future[None]:
         def on_done(saving: Future[None]) -> None:
             with self._lock:
                 if not saving.cancelled() and saving.exception() is None:
@@ -53,8 +75,8 @@ class Checkpoints:
         return saved
 
     @contextmanager
-    def step(self, name: str) -> Iterator[dict[str, Any]]:
-        """Reserve a step's name for this attempt, unless the block raises. Yield the results of the steps that are saved."""
+    def step(self, name: str) -> Iterator[SavedStep | None]:
+        """Reserve a step's name for this attempt, unless the block raises. Yield the step if it is saved."""
         if not isinstance(name, str):
             raise TypeError(f"a step's name must be a string, not {type(name).__name__}")
         with self._lock:
@@ -62,17 +84,20 @@ class Checkpoints:
                 raise ValueError(f"this attempt already has a step named {name!r}; in a loop, add the item's id to the name")
             self._step_names.add(name)
         try:
-            yield _state_with_steps(self._saved)[_STEPS]
+            state = _state_with_steps(self._saved)
+            yield SavedStep(encode_json(state[_STEPS][name]), state.get(_LOSSES, {}).get(name)) if name in state[_STEPS] else None
         except BaseException:
             self._step_names.discard(name)
             raise
 
-    def save_step(self, name: str, result: bytes, send: Callable[[bytes], Future[None]]) -> Future[None]:
-        """Start to save the checkpoint with one more step, whose `result` is JSON."""
+    def save_step(self, name: str, step: SavedStep, send: Callable[[bytes], Future[None]]) -> Future[None]:
+        """Start to save the checkpoint with one more step."""
         with self._lock:
             state = _state_with_steps(self._newest)
-            state[_STEPS][name] = decode_json(result)
-            return self.save(state, send)
+            state[_STEPS][name] = decode_json(step.raw)
+            if step.loss is not None:
+                state.setdefault(_LOSSES, {})[name] = step.loss
+            return self._store(bytes(encode_json(state)), send)
 
 
 def _state_with_steps(checkpoint: bytes) -> dict[str, Any]:

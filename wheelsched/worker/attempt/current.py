@@ -58,7 +58,9 @@ def current_job(*, or_local: bool = False) -> Job[Any] | None:
 
 def local_job(claimed: ClaimedJob) -> Job[Any]:
     """Return a job that has no node."""
-    return Job(claimed, Signs(None, lambda _: None, LocalLink()))
+    signs = Signs(None, lambda _: None, LocalLink())
+    signs.is_stored = False
+    return Job(claimed, signs)
 
 
 def local_claim(new: NewJob) -> ClaimedJob:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from typing import Any, Protocol
+from typing import Protocol
 
 import structlog
 
@@ -34,28 +33,6 @@ def check_return(job: _Job, step: str | None = None) -> None:
     """Warn if a handler or one of its steps has returned after it was told to stop."""
     if job.should_stop and not job.lease_lost:
         log.warning("returned_after_stop", job_id=job.job_id, queue=job.queue, step=step and step[:100])
-
-
-def check_transactions(job: _Job, state: object) -> bool:
-    """Warn and return True if a checkpoint would outlive the rollback of a transaction on the job's `state`."""
-    for name, value in vars(state).copy().items():
-        if _is_in_transaction(value):
-            remedy = "a rollback, as in a shutdown, would undo the work but keep the checkpoint; commit inside the step"
-            log.warning("checkpoint_in_transaction", job_id=job.job_id, queue=job.queue, database=f"job.state.{name}", remedy=remedy)
-            return True
-    return False
-
-
-def _is_in_transaction(value: Any) -> bool:
-    """Ask a session or connection of SQLAlchemy, sqlite3, asyncpg or psycopg. Looking at its class first leaves lazy objects alone."""
-    with suppress(Exception):  # It may be closed.
-        for name in ("in_transaction", "is_in_transaction"):
-            if hasattr(type(value), name):
-                found = getattr(value, name)
-                return (found() if callable(found) else found) is True
-        if type(value).__module__.startswith("psycopg"):
-            return not value.closed and bool(value.info.transaction_status)
-    return False
 
 
 def warn_of_repeat(job: _Job, step: str) -> None:

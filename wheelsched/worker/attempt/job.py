@@ -31,12 +31,15 @@ from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.attempt.step_admission import admit, running_step
 from wheelsched.worker.attempt.steps import RunningStep
+from wheelsched.worker.attempt.transactions.checks import Transactions
+from wheelsched.worker.attempt.transactions.writes import Marks
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import Stopped
 from wheelsched.worker.payloads.hook_checkpoints import encoded_part
 from wheelsched.worker.payloads.producer import Call, Producer
-from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, has_not_run, step_result, upstream_result
+from wheelsched.worker.payloads.results import Child, as_child, upstream_result
 from wheelsched.worker.payloads.schema import Schema
+from wheelsched.worker.payloads.step_results import SavedStep, encode_step_result, has_not_run, step_result
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -368,29 +371,38 @@ class Job(Generic[P_co]):
     @property
     def checkpoint(self) -> Any:
         """What this or an earlier attempt has last saved with `save_checkpoint` or `step`, or None."""
+        self._transactions()  # The writes that follow are those that the next checkpoint will vouch for.
         return self._own_checkpoints().value()
 
     def save_checkpoint(self, state: Any) -> Coroutine[Any, Any, None]:
         """Durably store `state`, any JSON up to the payload limit, as the `checkpoint` of this and later attempts. Await the result.
 
-        It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
+        Saved steps are kept under the key `steps`, so while there are any, `state` must be a dictionary. To clear them, save `"steps": {}`.
+        Raises `Fatal` if the handler has not committed a write to a database, and `Stopped` if the lease is lost.
         """
         self._require_loop("save_checkpoint")
-        checkpoints = self._own_checkpoints()
+        checkpoints, transactions = self._own_checkpoints(), self._transactions()
+
+        def save(marks: Marks | None) -> concurrent.futures.Future[None]:
+            transactions.check_checkpoint(marks)
+            return checkpoints.save(raw, self._send)
+
         with self._signs.saving(None):
-            saving = checkpoints.save(state, self._send)
+            raw = encode_json(state)
+            saving = None if transactions.must_await() else save(transactions.read_marks())
 
         async def wait() -> None:
             with self._signs.saving(None):
-                await _wait(saving)
+                await _wait(saving or save(await transactions.read_marks_async()))
 
         return wait()
 
     def save_checkpoint_blocking(self, state: Any) -> None:
         """Durably store `state`, like `save_checkpoint`, in a plain function."""
         self._require_thread("save_checkpoint")
-        checkpoints = self._own_checkpoints()
+        checkpoints, transactions = self._own_checkpoints(), self._transactions()
         with self._signs.saving(None):
+            transactions.check_checkpoint(transactions.read_marks())
             checkpoints.save(state, self._send).result()
 
     @overload
@@ -400,9 +412,10 @@ class Job(Generic[P_co]):
     def step(self, name: str, function: Callable[[], Any | Awaitable[Any]], kind: Any = Any) -> Coroutine[Any, Any, Any]:
         """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
 
-        The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies
-        before it is saved. If the result cannot be saved, this raises, and a failure of the attempt then makes the job DEAD, because a
-        retry would call `function` again.
+        The result always makes the trip through JSON, so that every attempt sees the same. A part that JSON cannot keep raises
+        `ResultUnavailable` when it is used. A step runs again if the worker dies before it is saved. If the result is too large, or the
+        step has left a write to a database uncommitted, this raises. A failure of the attempt then makes the job DEAD, because a retry
+        would call `function` again.
 
         Instead of starting a step, this raises `Stopped` if `should_stop` is True. It also stops a coroutine or pool process that has
         not acknowledged, once half the shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
@@ -416,18 +429,21 @@ class Job(Generic[P_co]):
         return self._step(name, function, _result_schema(kind, _USE_LAMBDA, is_nested=True))
 
     async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
-        async def run(step: RunningStep) -> bytes:
-            returned = self._call_step(name, function)
-            if inspect.isawaitable(returned):
-                returned = await returned
-            with self._saving_step(step, returned, schema) as result:
-                await _wait(checkpoints.save_step(name, result, self._send))
+        async def run(step: RunningStep) -> SavedStep:
+            with transactions.watching(step) as watch:
+                watch.before = await transactions.read_marks_async(at_start=True)
+                returned = self._call_step(name, function)
+                if inspect.isawaitable(returned):
+                    returned = await returned
+                with self._saving_step(step, returned, schema) as result:
+                    transactions.check_step(step, await transactions.read_marks_async())
+                    await _wait(checkpoints.save_step(name, result, self._send))
             return result
 
-        checkpoints = self._own_checkpoints()
-        with checkpoints.step(name) as results:
-            if name in results:
-                return step_result(name, encode_json(results[name]), schema)
+        checkpoints, transactions = self._own_checkpoints(), self._transactions()
+        with checkpoints.step(name) as saved:
+            if saved is not None:
+                return step_result(name, saved, schema)
             try:
                 with running_step(self, self._signs, name) as step:
                     for pause_s in admit(self, self._signs, step, may_wait=True):
@@ -447,14 +463,18 @@ class Job(Generic[P_co]):
         """Call `function` unless the step `name` is already saved, and return its result as a `kind`, like `step`, in a plain function."""
         self._require_thread("step")
         checkpoints, schema = self._own_checkpoints(), _result_schema(kind, _USE_LAMBDA, is_nested=True)
-        with checkpoints.step(name) as results:
-            if name in results:
-                return step_result(name, encode_json(results[name]), schema)
+        transactions = self._transactions()
+        with checkpoints.step(name) as saved:
+            if saved is not None:
+                return step_result(name, saved, schema)
             with running_step(self, self._signs, name) as step:
                 for pause_s in admit(self, self._signs, step, may_wait=asyncio._get_running_loop() is None):
                     time.sleep(pause_s)
-                with self._saving_step(step, self._call_step(name, function), schema) as result:
-                    checkpoints.save_step(name, result, self._send).result()
+                with transactions.watching(step) as watch:
+                    watch.before = transactions.read_marks(at_start=True)
+                    with self._saving_step(step, self._call_step(name, function), schema) as result:
+                        transactions.check_step(step, transactions.read_marks())
+                        checkpoints.save_step(name, result, self._send).result()
             return step_result(name, result, schema)
 
     def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
@@ -466,7 +486,7 @@ class Job(Generic[P_co]):
         return function()
 
     @contextmanager
-    def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[bytes]:
+    def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[SavedStep]:
         """Yield the result to save. A step is not saved if the worker has stopped a part of its work."""
         if step.has_skipped_inner_step or self._signs.lost_programs:
             raise Stopped
@@ -494,15 +514,14 @@ class Job(Generic[P_co]):
             raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
         if checkpoint is None and self._signs.has_skipped_steps() and not self._signs.is_acknowledged:
             raise Stopped  # The job has to run again, which an acknowledgement would prevent.
-        if checkpoint is not None:
-            self._check_transactions()
-        if checkpoint is not None and (on_save := self._signs.on_save) is not None:
-            on_save(self)
         return self._signs.link.send(self, checkpoint)
 
-    def _check_transactions(self) -> None:
-        if self._state is not None and not self._signs.has_warned_of_transaction:
-            self._signs.has_warned_of_transaction = hazards.check_transactions(self, self._state)
+    def _transactions(self) -> Transactions:
+        """Return the checks of this attempt's saves, and make them watch the calling code's writes from now on."""
+        with _CREATING_CHECKPOINTS:
+            transactions = self._signs.transactions = self._signs.transactions or Transactions(self.state, is_stored=self._signs.is_stored)
+        transactions.follow_caller()
+        return transactions
 
     def _require_loop(self, method: str) -> None:
         """Fail a plain function that calls the async form. It would otherwise go on without having waited for anything."""

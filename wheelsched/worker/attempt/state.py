@@ -14,6 +14,7 @@ from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 
 if TYPE_CHECKING:
     from wheelsched.worker.attempt.job_log import JobLog
+    from wheelsched.worker.attempt.transactions.checks import Transactions
 
 # The handler's `Job`, which is only passed on here. Its module imports this one.
 _Job: TypeAlias = Any
@@ -77,11 +78,11 @@ class Signs:
     had_soft_timeout = False
     # Whether `soft_timeout.py` raises the soft timeout in the handler, so that no step has to.
     is_interruptible = False
-    has_warned_of_transaction = False
+    # False for a job that runs in place. No later attempt reads its checkpoint.
+    is_stored = True
     log: JobLog | None = None
     steps: Steps | None = None
-    # Called in the handler's thread before each save.
-    on_save: Callable[[_Job], object] | None = None
+    transactions: Transactions | None = None
     # What the handler has passed to `Job.own`.
     owned: list[Any] | None = None
     on_unsaved: Callable[[frozenset[str | None]], object] | None = None

@@ -12,9 +12,11 @@ import sys
 import types
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from wheelsched.leasing.clock import mono_ms
+
+T = TypeVar("T")
 
 # The steps that the calling code is part of, from the outermost.
 ENCLOSING: Final[ContextVar[tuple[RunningStep, ...]]] = ContextVar("wheelsched_steps", default=())
@@ -51,7 +53,7 @@ class RunningStep:
         self._failures_before = steps.failure_count
         self._is_stopping = is_stopping
 
-    async def guard(self, work: Coroutine[Any, Any, bytes]) -> bytes:
+    async def guard(self, work: Coroutine[Any, Any, T]) -> T:
         """Await the step's work, and then deliver the cancellations that have had to wait for it."""
         self.task = asyncio.current_task()
         try:
@@ -66,13 +68,14 @@ class RunningStep:
                 await asyncio.sleep(0)
 
     @types.coroutine
-    def _drive(self, coroutine: Coroutine[Any, Any, bytes]) -> Generator[Any, None, bytes]:
+    def _drive(self, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
         error: BaseException | None = None
         while True:
             try:
                 awaited = coroutine.send(None) if error is None else coroutine.throw(error)
             except StopIteration as end:
-                return bytes(end.value)
+                result: T = end.value
+                return result
             try:
                 error = None
                 yield from _GuardedWait(self, awaited)

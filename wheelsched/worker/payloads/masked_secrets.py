@@ -14,12 +14,10 @@ from wheelsched.worker.payloads.annotations import fields_of, is_record
 _MASK: Final = "**********"
 
 
-def find_masked_secret(value: Any, raw: bytes) -> str | None:
-    """Return the class name of a secret in `value` whose mask appears in the value's JSON, `raw`."""
-    for secret in _secrets_in(value):
-        if secret.get_secret_value() and any(encode_json(mask) in raw for mask in (_MASK, str(secret))):
-            return type(secret).__qualname__
-    return None
+def find_masks(value: Any, raw: bytes) -> set[str]:
+    """Return the masks of the secrets in `value` that appear in the value's JSON, `raw`."""
+    masks = {mask for secret in _secrets_in(value) if secret.get_secret_value() for mask in (_MASK, str(secret))}
+    return {mask for mask in masks if encode_json(mask) in raw}
 
 
 def disable_masked_secrets(decoded: Any) -> None:

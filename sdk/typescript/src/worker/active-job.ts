@@ -33,7 +33,8 @@ export interface ActiveJob<Payload = unknown>
    */
   acknowledge(): Promise<void>;
   /**
-   * Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. It replaces any steps.
+   * Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. Saved steps are kept in
+   * its `steps`, so while there are any, `state` must be an object. To clear them, save `steps: {}`.
    *
    * Once the grace period is over, this aborts the handler's signal after the save. If the handler then throws, another worker continues.
    */
@@ -41,9 +42,9 @@ export interface ActiveJob<Payload = unknown>
   /**
    * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
    *
-   * The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies before it
-   * is saved. If the result cannot be saved, this throws, and a failure of the attempt then makes the job DEAD, because a retry would
-   * call `run` again.
+   * The result always makes the trip through JSON, so that every attempt sees the same. A part that JSON cannot keep, such as a `Set`,
+   * throws when it is used. A step runs again if the worker dies before it is saved. If the result is too large to be saved, this throws,
+   * and a failure of the attempt then makes the job DEAD, because a retry would call `run` again.
    *
    * No step starts once the grace period is over or the handler's signal is aborted. This then throws `StoppedError`, and the attempt
    * cannot succeed, even if the handler returns.

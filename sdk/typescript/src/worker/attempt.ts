@@ -190,7 +190,7 @@ export class Attempt {
   async runSave(checkpoints: Checkpoints, state: unknown): Promise<void> {
     if (this.#isLeaving && this.mayHaveSeenAbort) {
       const [json, before] = [stringify(state ?? null), checkpoints.value];
-      this.#lateSave ??= { json, undo: () => checkpoints.save(before) };
+      this.#lateSave ??= { json, undo: () => checkpoints.restore(before) };
       // This may be the handler's clean-up, which must be able to go on.
       if (this.#lateSave.json === json && !this.#lateSave.undoing) return checkpoints.save(state);
       await this.#undoLateSave();

@@ -2,8 +2,10 @@
 
 import { parse, stringify } from "../json.js";
 import { StoppedError } from "./outcomes.js";
+import { encodeStepResult, type Loss, stepResult } from "./step-results.js";
 
 type Steps = Record<string, unknown>;
+type Losses = Record<string, Loss>;
 
 export class Checkpoints {
   /** The checkpoint's JSON, as the node has it. */
@@ -25,15 +27,44 @@ export class Checkpoints {
     return parse(this.#saved) ?? undefined;
   }
 
+  /** Saves `state` together with the saved steps. */
   async save(state: unknown): Promise<void> {
     try {
       const json = stringify(state ?? null);
-      await this.#saveInOrder(() => json);
+      await this.#saveInOrder(() => this.#withSavedSteps(json));
       this.hasUnsavedState = false;
     } catch (error) {
       this.hasUnsavedState ||= !(error instanceof StoppedError);
       throw error;
     }
+  }
+
+  /** Brings back an earlier `value`, but keeps the steps that have been saved since. */
+  restore(earlier: unknown): Promise<void> {
+    return this.#saveInOrder(() => this.#withSavedSteps(stringify(isObject(earlier) || !this.#savedSteps() ? (earlier ?? null) : {})));
+  }
+
+  #savedSteps(): Steps | undefined {
+    const state = this.#saved.includes('"steps"') ? this.value : undefined;
+    return isObject(state) && isObject(state.steps) && Object.keys(state.steps).length > 0 ? state.steps : undefined;
+  }
+
+  #withSavedSteps(json: string): string {
+    const saved = this.#savedSteps();
+    if (saved === undefined) return json;
+    const state = parse(json);
+    const given = isObject(state) && "steps" in state ? state.steps : saved;
+    if (!isObject(state) || !isObject(given)) {
+      throw new TypeError(
+        'this job has saved steps, which its checkpoint keeps in "steps"; save an object with other keys, such as { position }',
+      );
+    }
+    // The handler may have copied the checkpoint before this attempt's latest steps. Only an empty object clears them.
+    const recent = Object.keys(given).length > 0 ? Object.entries(saved).filter(([name]) => this.#stepNames.has(name)) : [];
+    const steps = { ...Object.fromEntries(recent), ...given };
+    const losses = Object.entries(this.#stateWithSteps().step_losses ?? {}).filter(([name]) => Object.hasOwn(steps, name));
+    const { step_losses: _, ...own } = state;
+    return stringify({ ...own, steps, ...(losses.length > 0 && { step_losses: Object.fromEntries(losses) }) });
   }
 
   /** Returns the step's saved result, or else calls `run` with the function that saves one. */
@@ -44,8 +75,8 @@ export class Checkpoints {
     }
     this.#stepNames.add(name);
     try {
-      const { steps } = this.#stateWithSteps();
-      if (Object.hasOwn(steps, name)) return steps[name];
+      const { steps, step_losses: losses } = this.#stateWithSteps();
+      if (Object.hasOwn(steps, name)) return stepResult(name, steps[name], losses?.[name]);
       return await run((returned) => this.#saveStep(name, returned));
     } catch (error) {
       this.#stepNames.delete(name);
@@ -55,13 +86,14 @@ export class Checkpoints {
 
   async #saveStep(name: string, returned: unknown): Promise<unknown> {
     try {
-      const result = stringify(returned ?? null);
+      const { value, loss } = encodeStepResult(returned);
       await this.#saveInOrder(() => {
         const state = this.#stateWithSteps();
-        return stringify({ ...state, steps: { ...state.steps, [name]: parse(result) } });
+        const losses = loss && { step_losses: { ...state.step_losses, [name]: loss } };
+        return stringify({ ...state, steps: { ...state.steps, [name]: value }, ...losses });
       });
       this.unsavedSteps.delete(name);
-      return parse(result);
+      return stepResult(name, value, loss);
     } catch (error) {
       if (!(error instanceof StoppedError)) this.unsavedSteps.add(name);
       throw error;
@@ -79,7 +111,7 @@ export class Checkpoints {
     return saving;
   }
 
-  #stateWithSteps(): { steps: Steps } {
+  #stateWithSteps(): { steps: Steps; step_losses?: Losses } {
     const state = this.value ?? {};
     const steps = isObject(state) ? (state.steps ?? {}) : undefined;
     if (!isObject(state) || !isObject(steps)) {
@@ -91,17 +123,4 @@ export class Checkpoints {
 
 function isObject(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null && !Array.isArray(value);
-}
-
-/** Names the first part of `value` that comes back from JSON as something else, such as a `Set` or a `Date`. */
-export function changedByJson(value: unknown): string | undefined {
-  const parts = new Set([value]);
-  for (const part of parts) {
-    if (typeof part === "number" && !Number.isFinite(part)) return String(part);
-    if (typeof part !== "object" || part === null) continue;
-    const kind = Object.getPrototypeOf(part)?.constructor?.name ?? "Object";
-    if (kind !== "Object" && kind !== "Array") return `an instance of ${kind}`;
-    for (const inner of Object.values(part)) parts.add(inner);
-  }
-  return undefined;
 }
