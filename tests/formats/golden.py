@@ -160,6 +160,18 @@ class Writer:
             self.enter(group, c.WipeTenant("b"))
         if self._format > 7:
             self._doubt_the_clock()
+            self._move_by_local_time()
+
+    def _move_by_local_time(self) -> None:
+        """Decide an occurrence that has a local time ahead, undo that, and move the occurrence into the past."""
+        definition = Definition(b"l" * 16, "a", "local", "q", cron="0 9 * * *", zone="Europe/Berlin", spec=encode_spec(JobSpec()))
+        first, second, moved = (
+            NextOccurrence(self._now_ms + by_ms, "=local", "2026a", "digest", local=(number, number + 1))
+            for number, by_ms in enumerate((MINUTE_MS, DAY_MS, -MINUTE_MS))
+        )
+        self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.CreateOccurrenceJobEarly("a", "local", 1, first.at_ms, second))
+        for pending in (second, first):
+            self.enter(DATA, c.ApplyTimeZoneUpdate("a", "local", 1, pending.at_ms, moved))
 
     def _doubt_the_clock(self) -> None:
         """Create tokens, with their audit entries, before and under a clock that is far ahead of the trusted time."""
@@ -167,6 +179,7 @@ class Writer:
         self._now_ms, self._doubt = self._now_ms + 4_000 * DAY_MS, {"doubt_ms": 4_000 * DAY_MS}
         self.enter(META, c.CreateToken("", b"p" * 32, "new", 1, None, 0, self._author()))
         self._now_ms, self._doubt = self._now_ms - 4_000 * DAY_MS, {}
+        self.enter(META, c.RecordAudit(self._author(), "", "one"), c.RecordAudit(self._author(), "", "two"))
 
     def _run(self, job_id: bytes, outcome: Outcome, retry_after_ms: int = -1) -> None:
         self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))

@@ -311,6 +311,10 @@ def trusts_stored_times(self: OccurrenceCalculator, definition: Definition, cour
     return False
 
 
+def stores_no_local_times(self: OccurrenceCalculator, timing: object) -> bool:
+    return False
+
+
 def expires_by_wall_time(self: TrustedTime, *, is_disk_low: bool = False) -> int:
     return self._clock.wall_ms()
 
@@ -379,7 +383,7 @@ BUGS: Final = (
     Bug("new zone data for groups of others", ((TimeZoneUpdateService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
     Bug(
         "stored times read with other zone data",
-        ((OccurrenceCalculator, "_has_other_rules", trusts_stored_times),),
+        ((OccurrenceCalculator, "_has_other_rules", trusts_stored_times), (OccurrenceCalculator, "has_local_times", stores_no_local_times)),
         (("plan other_zones", 5),),
     ),
     Bug("deletion follows a wrong clock", ((TrustedTime, "expiry_ms", expires_by_wall_time),), (("plan undone_steps", 5),)),

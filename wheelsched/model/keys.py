@@ -181,6 +181,11 @@ def parse_run_key(key: bytes) -> tuple[int, bytes]:
     return fire_at_ms, job_id
 
 
+def instant_in_run_key(key: bytes) -> int:
+    instant_ms: int = _RUN.unpack(key)[4]
+    return instant_ms
+
+
 def skip_key(group: int, schedule_id: bytes, from_ms: int, version: int = 0) -> bytes:
     """Return the key of a `SkipRow`, which records a schedule's skipped occurrences starting at `from_ms`.
 

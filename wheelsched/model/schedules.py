@@ -115,7 +115,9 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     phase: int
     cause: int = ScheduleRunCause.ON_TIME
     from_ms: int = -1  # the interval the run covers is [from, to); -1: none
-    nominal: str = ""  # the intended local time, such as `2026-03-08T02:30`, if a clock change skipped it
+    # The intended local time, such as `2026-03-08T02:30`, if a clock change skipped it. From format 8 on, any other fixed-time occurrence
+    # outside UTC has its local time here too, after `UNMOVED`.
+    nominal: str = ""
     to_ms: int = -1  # -1 to use `scheduled_for_ms`
     flow: int = 0  # a `FLOW_` stage, or 0 if the job is not a flow
     flow_width: int = 0  # for a flow, the number of tasks that start immediately
@@ -127,6 +129,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload_queue: str | FanOutLink = ""
 
 
+UNMOVED: Final = "="
 NO_RUN: Final = Run(b"", "", -1, int(ScheduleRunPhase.FREE))
 
 
@@ -209,6 +212,9 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     # The occurrences whose jobs have been deleted (`deleted_runs.py`, format 8). A range is its first and last time.
     deleted_runs: tuple[int, ...] | None = None  # empty for none, and None if the schedule is older than this record
     deleted_backfills: tuple[tuple[int, int], ...] = ()
+    # `NextOccurrence.local` of the next occurrence, or of the one that a pause removed, and of the run in `ahead` (format 8).
+    local: tuple[int, int] | None = None
+    ahead_local: tuple[int, int] | None = None
 
     def note_time(self, now_ms: int) -> bool:
         """Update the schedule's progress for the passage of time up to `now_ms`, and return whether anything changed.
@@ -240,6 +246,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
         if (ahead := self.ahead) is not None:
             self.next_at_ms, self.next_fire_at_ms, self.next_job = ahead.at_ms, ahead.fire_at_ms, ahead.job_id
             self.decided_ms, self.covered_ms, self.ahead = ahead.decided_ms, ahead.covered_ms, None
+            self.local = self.ahead_local
 
 
 class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -259,6 +266,9 @@ class NextOccurrence(msgspec.Struct, array_like=True, frozen=True, gc=False):
     zone_version: str = ""
     zone_digest: str = ""
     before_ms: int = -1  # for a definition's first occurrence, the previous time that its pattern matches
+    # For a fixed-time expression outside UTC, the first local minute that is undecided before this occurrence, and after it
+    # (cron/local_positions.py). They identify it under any time zone data. Ignored before format 8.
+    local: tuple[int, int] | None = None
 
 
 class SuccessorOccurrence(msgspec.Struct, array_like=True, frozen=True, gc=False):

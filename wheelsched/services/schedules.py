@@ -40,6 +40,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs import TRIES_MAX, schedule_busy
 from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord, ScheduleRunOutcome
+from wheelsched.services.stored_occurrences import StoredOccurrences
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -204,8 +205,9 @@ class ScheduleService:
         existing, stored = found
         course = self._as_shown(existing, stored)
         definition = replace(definition, schedule_id=existing.schedule_id)
-        after_ms = now_ms
+        after_ms, used_until_ms = now_ms, -1
         if same_timing(existing, definition):
+            used_until_ms = course.decided_ms
             decided_ms = self._timetable.decided_until_ms(existing, course)
             after_ms = self._timetable.last_started(definition, now_ms + 1)
             if course.next_at_ms != -1:
@@ -213,7 +215,7 @@ class ScheduleService:
                 after_ms = min(after_ms, self._timetable.pending_ms(existing, course) - 1)
             # Never recreate an occurrence that was already run or cancelled ahead of its time.
             after_ms = max(after_ms, decided_ms)
-        first = self._timetable.next_run(definition, after_ms, besides=(course.next_job, stored.next_job))
+        first = self._timetable.next_run(definition, after_ms, besides=(course.next_job, stored.next_job), used_until_ms=used_until_ms)
         return self._with_interval_start(definition, first)
 
     def _with_interval_start(self, definition: Definition, first: NextOccurrence) -> NextOccurrence:
@@ -231,7 +233,8 @@ class ScheduleService:
         if over_ms <= decided_ms:
             return None
         timing = self._timetable.timing(existing)
-        return timing.next_after(decided_ms), over_ms, timing.count(decided_ms + 1, over_ms + 1)
+        free_ms = course.decided_ms + 1  # other time-zone data may have moved an occurrence to before the pause
+        return max(timing.next_after(decided_ms), free_ms), max(over_ms, free_ms), timing.count(decided_ms + 1, over_ms + 1)
 
     async def read(self, tenant: str, name: str) -> ScheduleRecord | None:
         await self._replicas.read_barrier(self._group(tenant, name))
@@ -387,6 +390,7 @@ class ScheduleService:
         totals = [0, 0, 0]
         done_ms = from_ms - 1
         tries = 0
+        stored = StoredOccurrences(self._store, self._timetable, group)
         while True:
             found = self._timetable.read(group, tenant, name)
             if found is None:
@@ -397,13 +401,16 @@ class ScheduleService:
             if done_ms < from_ms and (count := timing.count(from_ms, until_ms)) > BACKFILL_MAX:
                 detail = f"the range has {count} occurrences, but the limit is {BACKFILL_MAX}; backfill it in parts"
                 raise InvalidRequest(detail, errors=({"pointer": "/to", "detail": detail},))
+            await stored.load_once(definition, from_ms, until_ms)
             if dry_run:
-                return await self._count_backfill(*found, from_ms, until_ms, again=again)
+                return await self._count_backfill(*found, stored, from_ms, until_ms, again=again)
             instants = self._slice(timing, from_ms, done_ms, until_ms)
             if not instants:
                 return BackfillCounts(*totals)
             try:
-                reply = await self._propose(group, BackfillSchedule(tenant, name, definition.version, instants, author, again))
+                reply = await self._propose(
+                    group, BackfillSchedule(tenant, name, definition.version, stored.match(instants), author, again)
+                )
             except Unavailable as error:
                 if not totals[0]:
                     raise
@@ -419,11 +426,13 @@ class ScheduleService:
                 author = NOBODY  # the audit record is written; do not write one per slice
             done_ms = instants[-1][0]
 
-    async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int, *, again: bool) -> BackfillCounts:
+    async def _count_backfill(
+        self, definition: Definition, course: Course, stored: StoredOccurrences, from_ms: int, until_ms: int, *, again: bool
+    ) -> BackfillCounts:
         timing, group = self._timetable.timing(definition), self._group(definition.tenant, definition.name)
         existing, done_ms = 0, from_ms - 1
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
-            times = [at_ms for at_ms, _, _ in instants]
+            times = [at_ms for at_ms, _, _ in stored.match(instants)]
             deleted = () if again else find_deleted(self._store, group, definition, course, times)
             existing += sum(at_ms in deleted or self._timetable.has_job(definition, at_ms) for at_ms in times)
             done_ms = instants[-1][0]
@@ -432,18 +441,18 @@ class ScheduleService:
         created = backfill_room(definition, course, wanted)
         return BackfillCounts(created, wanted - created, existing)
 
-    @staticmethod
-    def _slice(timing: ScheduleTiming, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
+    def _slice(self, timing: ScheduleTiming, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
         """Return the next batch of occurrences for a backfill to create: those after `done_ms` and before `until_ms`.
 
         Each is (its time, the previous occurrence's time, its intended local time). The first two bound the period that the run covers. The
-        intended local time is empty unless a daylight saving change moved the run.
+        intended local time is `Run.nominal`.
         """
         runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
         if not runs:
             return []
         before_ms = timing.stretch_from(runs[0])
-        return [(at_ms, start_ms, timing.nominal(at_ms)) for at_ms, start_ms in zip(runs, [before_ms, *runs], strict=False)]
+        starts = [before_ms, *runs]
+        return [(at_ms, start_ms, self._timetable.nominal(timing, at_ms)) for at_ms, start_ms in zip(runs, starts, strict=False)]
 
     async def runs(self, tenant: str, name: str, *, cursor: bytes | None, limit: int) -> RunPage | None:
         """Return a page of a schedule's runs, newest first, or None if the schedule does not exist."""

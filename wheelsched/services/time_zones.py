@@ -168,7 +168,7 @@ class TimeZoneUpdateService:
             definition, course = found
             try:
                 decided_ms = self._timetable.decided_until_ms(definition, course)
-                following = self._timetable.next_run(definition, decided_ms, besides=(course.next_job,))
+                following = self._timetable.next_run(definition, decided_ms, besides=(course.next_job,), used_until_ms=course.decided_ms)
             except InvalidSchedule as error:  # the expression was accepted by a release with a grammar that this one lacks
                 log.error("occurrence_not_moved", schedule=name, error=str(error), remedy="run the newest release on all nodes")
                 return False

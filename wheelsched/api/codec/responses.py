@@ -50,6 +50,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.schedules import (
     REASONS,
+    UNMOVED,
     ChildCounts,
     Definition,
     MissedRunPolicy,
@@ -252,7 +253,7 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
         fields["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
-    if run.nominal:
+    if run.nominal and not run.nominal.startswith(UNMOVED):
         fields["scheduled_local"] = run.nominal
     link = link_of(state)
     if link.parent:

@@ -9,7 +9,7 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.flow_concurrency import ScheduleFlowConcurrencyLimiter
 from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.early_decisions import undo_ahead
-from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
+from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, note_local_time, withdraw_next
 from wheelsched.engine.schedules.overlap import adopt_runs
 from wheelsched.engine.schedules.row_lookups import (
     ALLOW,
@@ -68,7 +68,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
         record_skipped(context, existing, course, *command.left_out, int(SkipReason.PAUSED))
     if is_new_timing:
         # Occurrences of the new pattern that lie before this change do not count as missed.
-        course.decided_ms = 0
+        course.decided_ms, course.local = 0, None
         _pass_until_now(context, course, command.next.at_ms)
     elif paused != existing.paused:
         # Occurrences during a pause do not count as missed.
@@ -228,10 +228,13 @@ def rezone(context: ApplyContext, command: ApplyTimeZoneUpdate) -> Reply:
     following = command.next
     if following.at_ms == course.next_at_ms:
         course.zone_version, course.zone_digest = following.zone_version, following.zone_digest
+        note_local_time(context, course, following)
         context.txn.put_course(command.tenant, command.name, course)
         return Reply(replayed=True)
     if is_already_created(context, definition.schedule_id, following):
         return Reply(OUTDATED)
+    # A run that moves into the past is due now, and does not count as late or missed. Only format 8 has `course.local`.
+    earliest_ms = 0 if course.local is None else min(course.next_fire_at_ms, context.stamp_ms)
     withdraw_next(context, course)
-    insert_next(context, definition, course, following)
+    insert_next(context, definition, course, following, earliest_ms=earliest_ms)
     return Reply()

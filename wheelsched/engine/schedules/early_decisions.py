@@ -67,7 +67,7 @@ def decide_ahead(context: ApplyContext, command: CreateOccurrenceJobEarly) -> Re
     before = take_next(context, course)
     assert before.run is not None
     course.ahead = EarlyOccurrenceJobRecord(before.job_id, command.at_ms, before.fire_at_ms, course.decided_ms, course.covered_ms)
-    course.decided_ms = max(course.decided_ms, command.at_ms)
+    course.decided_ms, course.ahead_local = max(course.decided_ms, command.at_ms), course.local
     # As for a run that fires on time, the job row still says `held`, which makes the loader read the state.
     after = replace(before, held=False, run=replace(assign_interval(course, before.run), phase=FREE))
     context.txn.put_state(after.job_id, after)

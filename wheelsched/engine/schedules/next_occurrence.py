@@ -21,6 +21,8 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
     context.txn.put_course(definition.tenant, definition.name, course)
     if following.zone_version:
         course.zone_version, course.zone_digest = following.zone_version, following.zone_digest
+    if not definition.paused:
+        note_local_time(context, course, following)
     if following.at_ms == -1:
         return
     job_id = occurrence_id(definition.schedule_id, following.at_ms)
@@ -32,6 +34,11 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
     run = Run(definition.schedule_id, definition.name, following.at_ms, NEXT, ON_TIME, from_ms, following.nominal)
     create_run(context, definition, run, job_id, fire_at_ms, None)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
+
+
+def note_local_time(context: ApplyContext, course: Course, following: NextOccurrence) -> None:
+    if context.group_state.format >= 8:
+        course.local = following.local
 
 
 def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextOccurrence) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
-from wheelsched.cron import CronExpression, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
+from wheelsched.cron import CronExpression, DstPolicy, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
+from wheelsched.cron.calendar import text_of
+from wheelsched.cron.local_positions import over_until_ms, position_after
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -17,6 +19,7 @@ from wheelsched.model.rows import JobState, decode_course, decode_definition, de
 from wheelsched.model.schedules import (
     CATCH_UP_MAX,
     LATE_ALLOWED_MS,
+    UNMOVED,
     Course,
     Definition,
     MissedRunPolicy,
@@ -47,10 +50,12 @@ class OccurrenceCalculator:
     """Computes when schedules run, and decides whether each due occurrence runs or is skipped.
 
     It uses one version of the time-zone data at a time. A schedule's stored times may come from another, so continue from them only
-    through `pending_ms`, `pending_until_ms` and `decided_until_ms`.
+    through `successor`, `pending_ms`, `pending_until_ms` and `decided_until_ms`. Those go by the local times in `Course.local`, and
+    estimate (`zone_shifts.py`) only for a schedule that has none.
     """
 
-    def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
+    def __init__(self, store: Store, zones: ZoneData, *, group_count: int, cluster_format: Callable[[], int]) -> None:
+        self._cluster_format = cluster_format
         self._store = store
         self._group_count = group_count
         self._timings: dict[_Key, ScheduleTiming] = {}
@@ -128,13 +133,17 @@ class OccurrenceCalculator:
                 raise
             raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
-    def next_run(self, definition: Definition, after_ms: int, *, besides: Collection[bytes] = (), check: bool = True) -> NextOccurrence:
+    def next_run(
+        self, definition: Definition, after_ms: int, *, besides: Collection[bytes] = (), check: bool = True, used_until_ms: int = -1
+    ) -> NextOccurrence:
         """Return a schedule's first occurrence after `after_ms` that has no job yet.
 
         Args:
             besides: The ids of jobs to treat as if they did not exist.
             check: If False, assume that no occurrence has a job. If the result does have one, the state machine rejects the command that
                 carries the result as `outdated`.
+            used_until_ms: The schedule's runs may have used the instants up to this one, and a run's id and key derive from its instant.
+                An occurrence that other time-zone data has moved among them gets the next millisecond instead.
         """
         timing, zone = self.timing(definition), self.zone(definition)
         version, digest = ("", "") if zone is None else (self._zones.version, zone.digest)
@@ -142,27 +151,68 @@ class OccurrenceCalculator:
             at_ms = timing.next_after(after_ms)
             if at_ms == -1:
                 break
-            if not check or not self.has_job(definition, at_ms, besides):
-                return NextOccurrence(at_ms, timing.nominal(at_ms), version, digest)
+            free_ms = max(at_ms, used_until_ms + 1)
+            if not check or not self.has_job(definition, free_ms, besides):
+                return NextOccurrence(free_ms, self.nominal(timing, at_ms), version, digest, local=self._local(timing, after_ms, at_ms))
             after_ms = at_ms
-        return NextOccurrence(-1, "", version, digest)
+        return NextOccurrence(-1, "", version, digest, local=self._local(timing, after_ms, after_ms))
+
+    def has_local_times(self, timing: ScheduleTiming) -> bool:
+        """Return whether a schedule's new occurrences are identified by their local times. In UTC, the instant does that."""
+        is_fixed = timing.expression is not None and timing.expression.kind is DstPolicy.FIXED_TIME
+        return is_fixed and timing.zone is not None and timing.zone.name != "UTC" and self._cluster_format() >= 8
+
+    def nominal(self, timing: ScheduleTiming, at_ms: int) -> str:
+        """Return `Run.nominal` for the occurrence at `at_ms`."""
+        skipped = timing.nominal(at_ms)
+        if skipped or timing.zone is None or not self.has_local_times(timing):
+            return skipped
+        return UNMOVED + text_of((at_ms // 1000 + timing.zone.offset_s(at_ms // 1000)) // 60).replace(" ", "T")
+
+    def _local(self, timing: ScheduleTiming, after_ms: int, at_ms: int) -> tuple[int, int] | None:
+        if timing.zone is None or not self.has_local_times(timing):
+            return None
+        return position_after(timing.zone, after_ms), position_after(timing.zone, at_ms)
+
+    def _over_until_ms(self, definition: Definition, position: int) -> int:
+        timing = self.timing(definition)
+        assert timing.expression is not None and timing.zone is not None
+        return over_until_ms(timing.expression, timing.zone, position)
 
     def successor(self, definition: Definition, course: Course, *, check: bool = True) -> NextOccurrence:
         """Return the occurrence that follows a schedule's pending one. `check` is as for `next_run`."""
-        return self.next_run(definition, self.pending_until_ms(definition, course), check=check)
+        return self.next_run(definition, self._after_pending_ms(definition, course), check=check, used_until_ms=course.next_at_ms)
 
     def pending_ms(self, definition: Definition, course: Course) -> int:
         """Return the time of a schedule's pending occurrence under this node's time-zone data. The schedule must have one."""
+        if course.local is not None:
+            at_ms = self.timing(definition).next_after(self._over_until_ms(definition, course.local[0]))
+            return course.next_at_ms if at_ms == -1 else at_ms
         if not self._has_other_rules(definition, course):
             return course.next_at_ms
         return shifted_pending_ms(self.timing(definition), course.decided_ms, course.next_at_ms)
 
     def pending_until_ms(self, definition: Definition, course: Course) -> int:
         """Return the later of the pending occurrence's stored time and its time under this node's data. Its job stands for both."""
-        return max(course.next_at_ms, self.pending_ms(definition, course))
+        return max(course.next_at_ms, self._after_pending_ms(definition, course))
+
+    def _after_pending_ms(self, definition: Definition, course: Course) -> int:
+        """Return the instant after which this node's data has the occurrences that follow the pending one."""
+        if course.local is None:
+            return max(course.next_at_ms, self.pending_ms(definition, course))
+        if position_after(self.zone_named(definition.zone), course.next_at_ms) == course.local[1]:
+            return course.next_at_ms
+        return self._over_until_ms(definition, course.local[1])
+
+    def is_successor_displaced(self, definition: Definition, course: Course) -> bool:
+        """Return whether this node's data puts the occurrence after the pending one at or before the pending one's stored time."""
+        after_ms = self._after_pending_ms(definition, course)
+        return after_ms < course.next_at_ms and 0 <= self.timing(definition).next_after(after_ms) <= course.next_at_ms
 
     def decided_until_ms(self, definition: Definition, course: Course) -> int:
-        """Return the time up to which a schedule's occurrences are decided, including any that this node's data puts later."""
+        """Return the instant after which this node's data has a schedule's undecided occurrences. It may precede `course.decided_ms`."""
+        if course.local is not None:
+            return self._over_until_ms(definition, course.local[0])
         if not definition.cron:
             return course.decided_ms
         if course.next_at_ms != -1:
@@ -240,8 +290,8 @@ class OccurrenceCalculator:
         """
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
-            until_ms = self.pending_until_ms(definition, course)
-            following = self.next_run(definition, until_ms, check=check)
+            until_ms = self.pending_until_ms(definition, course) if course.local is None else at_ms
+            following = self.successor(definition, course, check=check)
             return ProcessOccurrence(
                 definition.tenant, definition.name, definition.version, at_ms, following, [(at_ms, "")], decided_ms=until_ms
             )
@@ -264,6 +314,7 @@ class _MissedRunPlanner:
         self._timetable = timetable
         self._timing = timetable.timing(definition)
         self._definition = definition
+        self._course = course
         self._at_ms, self._fire_at_ms = course.next_at_ms, course.next_fire_at_ms
         self._until_ms = timetable.pending_until_ms(definition, course)  # the other missed occurrences come after this
         self._now_ms = now_ms
@@ -273,11 +324,16 @@ class _MissedRunPlanner:
 
     def command(self, *, check: bool) -> ProcessOccurrence:
         definition, timetable = self._definition, self._timetable
-        last_ms = timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1)
+        # A displaced successor lies outside the time ranges that are planned here, so it gets a command of its own.
+        is_alone = timetable.is_successor_displaced(definition, self._course)
+        last_ms = self._at_ms if is_alone else timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1)
         decided_ms = max(last_ms, self._until_ms)
         if last_ms <= self._until_ms:
             last_ms = self._at_ms  # the pending occurrence counts as missed at its stored time, even if other time-zone data would move it
-        following = timetable.next_run(definition, decided_ms, check=check)
+        if is_alone:
+            following = timetable.successor(definition, self._course, check=check)
+        else:
+            following = timetable.next_run(definition, decided_ms, check=check)
         first_ms = self._at_ms
         if definition.starting_deadline_ms >= 0:
             in_time_ms = min(self._last_too_late(), last_ms) + 1
@@ -303,7 +359,7 @@ class _MissedRunPlanner:
             definition.version,
             self._at_ms,
             following,
-            [(at_ms, self._timing.nominal(at_ms)) for at_ms in runs],
+            [(at_ms, timetable.nominal(self._timing, at_ms)) for at_ms in runs],
             True,
             self._reason,
             self._left_out,

@@ -1,7 +1,7 @@
-"""Finds a stored occurrence again under other time zone data, so that a difference in the data moves it and never adds or loses one.
+"""Finds a stored occurrence again under other time zone data, if the schedule has no local times (`Course.local`).
 
-A schedule stores its occurrences as UTC instants, without their local times, and a node does not have the data that it replaced. So the
-match is made by distance. It is right if the expression's times are more than twice as far apart as the two versions' offsets.
+It has none if it was last advanced on format 7, or if its expression follows elapsed time, so that one local time can have two runs. The
+match is then made by distance. It is right if the expression's times are more than twice as far apart as the two versions' offsets.
 """
 
 from __future__ import annotations
