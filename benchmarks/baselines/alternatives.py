@@ -47,10 +47,10 @@ class Server(NamedTuple):
     def cpu_s(self) -> float:
         """Return the CPU time so far of the server's processes and their children."""
         total = sum(map(process_cpu_s, self.pids))
-        for stat in Path("/proc").glob("[0-9]*/stat"):
+        for folder in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # the process has ended
-                if int(stat.read_text().rpartition(")")[2].split()[1]) in self.pids:
-                    total += process_cpu_s(int(stat.parent.name))
+                if int((folder / "stat").read_text().rpartition(")")[2].split()[1]) in self.pids:
+                    total += process_cpu_s(int(folder.name))
         return total
 
     def rss_bytes(self) -> int:

@@ -57,10 +57,10 @@ class Setup:
 def cpu_s(cluster: ClusterProcesses) -> float:
     """Return the CPU time of the running nodes, and of their child processes, whether those have exited or not."""
     pids, ticks = {node.pid for node in cluster.nodes.values() if node.is_alive}, 0
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            fields = path.read_text().rpartition(")")[2].split()
-            if int(path.parent.name) in pids or int(fields[1]) in pids:
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # The process has ended.
+            fields = (folder / "stat").read_text().rpartition(")")[2].split()
+            if int(folder.name) in pids or int(fields[1]) in pids:
                 ticks += sum(map(int, fields[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 

@@ -132,9 +132,10 @@ class Side:
 
     def _process_counts(self, roles: tuple[str, ...]) -> dict[str, float]:
         counts = Counter({f"{role}'s CPU µs": sum(map(process_cpu_s, self._pids[role])) * 1e6 for role in (*roles, "broker")})
-        for status in Path(f"/proc/{self._worker.pid}/task").glob("*/status") if "worker" in roles else ():
+        for thread in Path(f"/proc/{self._worker.pid}/task").iterdir() if "worker" in roles else ():
             with suppress(OSError):
-                counts["worker's sleeps"] += int(re.findall(r"\nvoluntary_ctxt_switches:\s+(\d+)", status.read_text())[0])
+                status = (thread / "status").read_text()
+                counts["worker's sleeps"] += int(re.findall(r"\nvoluntary_ctxt_switches:\s+(\d+)", status)[0])
         return dict(counts)
 
     def _measure(self, unit: str, roles: tuple[str, ...], count: int, action: Callable[[int], float]) -> None:

@@ -21,6 +21,7 @@ import math
 import random
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -76,7 +77,10 @@ class Setup:
 def server_pids(cluster: ClusterProcesses) -> list[int]:
     """Return the process ids of all nodes and of their executors."""
     nodes = [node.pid for node in cluster.nodes.values()]
-    executors = [int(child) for pid in nodes for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    executors: list[int] = []
+    for thread in (thread for pid in nodes for thread in Path(f"/proc/{pid}/task").iterdir()):
+        with suppress(OSError):  # The thread has ended.
+            executors += map(int, (thread / "children").read_text().split())
     return nodes + executors
 
 

@@ -96,9 +96,9 @@ class Machine:
 
     def pids(self):
         found = []
-        for link in Path("/proc").glob("[0-9]*/root"):
+        for folder in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                found += [int(link.parent.name)] * link.samefile(self.root)
+                found += [int(folder.name)] * (folder / "root").samefile(self.root)
         return found
 
     def stop(self, processes, number):
