@@ -177,7 +177,7 @@ def test_certificates_are_verified_alike_on_every_python(tmp_path: Path, monkeyp
 
 @pytest.mark.slow
 async def test_a_cancelled_claim_over_tls_ends_without_an_orderly_shutdown(tmp_path: Path) -> None:
-    """An orderly shutdown would tell the node that the client has read everything, including jobs that were on their way."""
+    """An orderly shutdown waits for the node, which would hand out jobs on that connection meanwhile."""
     authority = Authority(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority.issue("node", "IP:127.0.0.1").both_file)
@@ -197,5 +197,6 @@ async def test_a_cancelled_claim_over_tls_ends_without_an_orderly_shutdown(tmp_p
             with await asyncio.to_thread(accept_request, listener) as connection:
                 claim.cancel()
                 await asyncio.wait({claim})
-                with pytest.raises((ConnectionResetError, ssl.SSLEOFError)):
+                # Which error it is depends on whether the reset arrives before the server's own TLS alert is written.
+                with pytest.raises((ConnectionError, ssl.SSLEOFError)):
                     await asyncio.to_thread(connection.recv, 1)
