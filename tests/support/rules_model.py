@@ -40,7 +40,7 @@ class ModelJob:
     timeout_ms: int = 60_000
     lacks_retry: bool = False
     lacks_timeout: bool = False
-    successor: ModelJob | None = None
+    successors: list[ModelJob] = field(default_factory=list)
     has_started: bool = False
     children: list[ModelJob] = field(default_factory=list)
     is_child: bool = False
@@ -50,7 +50,7 @@ class ModelJob:
 
     @property
     def is_superseded(self) -> bool:
-        return self.successor is not None and self.successor.has_started
+        return any(successor.has_started for successor in self.successors)
 
 
 class RulesStory:
@@ -132,7 +132,7 @@ class RulesStory:
                     other.status = S.CANCELLED
                     named.append(other)
                 elif self.has_switched and not other.is_superseded:
-                    other.successor = job
+                    other.successors.append(job)
         assert (reply.refusal, reply.others) == ("", tuple(other.job_id for other in named)), "conflicts"
         if on_conflict is not OnConflict.KEEP or not named:
             self.jobs.append(job)
@@ -162,7 +162,7 @@ class RulesStory:
             job.max_attempts = queue_attempts
             self.reached["the queue's policy applies"] += 1
         for other in self.jobs:
-            if other.successor is job and other.status in WAITING:
+            if other.status in WAITING and any(successor is job for successor in other.successors):
                 other.status = S.CANCELLED
                 self.reached["a start ends a waiting retry"] += 1
 

@@ -89,22 +89,22 @@ class JobKeyIndexUpdater:
             row.debounces += ((job.job_id, first_request_ms),)
 
     def note_replaced(self, started: list[JobState], successor: JobState) -> None:
-        """Record that the new job `successor` replaces jobs that have started. One that already has a started successor keeps it."""
+        """Record that the new job `successor` replaces jobs that have started.
+
+        A job that names no task can have a waiting successor for each task. The first of them to start is the one that counts.
+        """
         row = self._row_to_change(successor)
-        by_id = {entry.job_id: entry for entry in row.replaced}
-        for job in started:
-            if job.job_id not in by_id or not by_id[job.job_id].has_successor_started:
-                by_id[job.job_id] = ReplacedJob(job.job_id, successor.job_id)
-        row.replaced = tuple(by_id.values())
+        superseded = {entry.job_id for entry in row.replaced if entry.has_successor_started}
+        row.replaced += tuple(ReplacedJob(job.job_id, successor.job_id) for job in started if job.job_id not in superseded)
 
     def note_successor_start(self, job: JobState) -> list[bytes]:
         """Record that a job starts, and return the ids of the unfinished jobs that it has replaced."""
         row = self._row_of(job)
         replaced_ids = [entry.job_id for entry in row.replaced if entry.successor_id == job.job_id]
         if replaced_ids:
-            self._row_to_change(job).replaced = tuple(
-                entry._replace(has_successor_started=True) if entry.successor_id == job.job_id else entry for entry in row.replaced
-            )
+            superseded = set(replaced_ids)
+            others = (entry for entry in row.replaced if entry.job_id not in superseded)
+            self._row_to_change(job).replaced = (*others, *(ReplacedJob(job_id, job.job_id, True) for job_id in replaced_ids))
         return replaced_ids
 
     def started_successor(self, job: JobState) -> bytes:

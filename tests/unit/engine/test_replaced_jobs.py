@@ -79,6 +79,17 @@ def test_a_replaced_job_gets_no_attempt_after_its_successor_has_started(end, end
     assert (group.seen(old), error_type(group, old)) == (Status.CANCELLED, "replaced")
 
 
+@pytest.mark.parametrize("starts", [0, 1])
+def test_a_job_that_two_tasks_replace_gets_no_attempt_after_either_has_started(starts):
+    group = EngineGroup()
+    old = group.claim(must(group.do(keyed("old", ""))))
+    successors = [must(group.do(keyed(task, task))) for task in ("send", "index")]
+    group.do(a_completion(group.claim(successors[starts])))
+    group.do(c.Cancel(successors[1 - starts].job_id, old.tenant))
+    group.do(ENDS["failure"](old))
+    assert (group.seen(old), error_type(group, old)) == (Status.CANCELLED, "replaced")
+
+
 @pytest.mark.parametrize(("outcome", "status"), [(Outcome.SUCCEEDED, Status.SUCCEEDED), (Outcome.FATAL_FAILURE, Status.DEAD)])
 def test_a_replaced_job_may_finish_its_attempt(outcome, status):
     group = EngineGroup()
