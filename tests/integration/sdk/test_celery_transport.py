@@ -576,6 +576,23 @@ def test_purge_deletes_waiting_and_delayed_tasks(app, client):
     assert not client.jobs.list(queue=app.conf.task_default_queue).items
 
 
+def test_purge_spares_a_task_that_starts_meanwhile(app, client, monkeypatch):
+    app.send_task("t")
+    app.send_task("t")
+    started, change_many = [], type(client.jobs).change_many
+
+    def claim_first(jobs, verb, *args, **options):
+        if verb == "cancel":
+            started.extend(client.claim(app.conf.task_default_queue))
+        return change_many(jobs, verb, *args, **options)
+
+    monkeypatch.setattr(type(client.jobs), "change_many", claim_first)
+    assert app.control.purge() == 1
+    assert [(job.job_id, job.status) for job in client.jobs.list(queue=app.conf.task_default_queue).items] == [
+        (started[0].job_id, "RUNNING")
+    ]
+
+
 def test_kombu_works_by_itself(node, client):
     with kombu.Connection(broker_url(node.url)) as connection, connection.SimpleQueue("plain") as queue:
         for number in range(3):
