@@ -105,6 +105,12 @@ def _app_name(text: str) -> str:
     return text
 
 
+def _tenant(text: str) -> str:
+    if not text:  # An unset shell variable would otherwise select the default tenant's jobs.
+        raise ValueError("the name is empty; give a tenant's name, or leave the option out")
+    return text
+
+
 OPTIONS: Final = (
     Option(
         "url",
@@ -114,7 +120,7 @@ OPTIONS: Final = (
     ),
     # No option takes the token itself, because everybody could read it in the process list.
     Option("token_file", ("--token-file",), "A file with the API token.  [env var: WHEELSCHED_TOKEN_FILE, or WHEELSCHED_TOKEN]"),
-    Option("tenant", ("--tenant",), "The tenant to use if the token is not tied to one.  [env var: WHEELSCHED_TENANT]"),
+    Option("tenant", ("--tenant",), "The tenant to use if the token is not tied to one.  [env var: WHEELSCHED_TENANT]", parse=_tenant),
     Option("ca_file", ("--ca-file",), "The CA that signed the nodes' certificates (PEM).  [env var: WHEELSCHED_CA_FILE]"),
     Option("cert_file", ("--cert-file",), "A client certificate and key for mutual TLS (PEM).  [env var: WHEELSCHED_CERT_FILE]"),
     Option("queues", ("--queues", "--queue"), "Serve only these queues, separated by commas; may be repeated.", "NAMES", multiple=True),

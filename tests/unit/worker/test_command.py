@@ -211,6 +211,7 @@ def test_queues_slots_and_grace_override_the_application(worker: Worker, command
     ("command", "options", "message"),
     [
         (MODULE, ("--queues", "task,mial"), "tasks:app has no handler for the queue 'mial'; its queues are task, thread"),
+        (MODULE, ("--tenant", ""), "--tenant: the name is empty"),
         (MODULE, ("--slots", "0"), "--slots: '0' is not a number from 1 to"),
         (CLI, ("--grace", "soon"), "'--grace': 'soon' is not a duration"),
         (CLI, ("--monitor", "TAKEN"), "--monitor cannot listen on 127.0.0.1:"),
