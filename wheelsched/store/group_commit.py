@@ -18,8 +18,13 @@ from wheelsched.store.errors import StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, exit_stalled
 
 SYNCS_REMEMBERED = 256
-# The disk counts as quick if its last fsync took at most this long.
+# The event loop runs an fsync if the last one took at most this long. One of more bytes would take longer than the last suggests.
 QUICK_MS = 0.5
+_QUICK_BYTES_MAX = 32 * 1024
+# After a write of at most this size the loop has little else to do, so it may wait this many times as long. If requests pile up
+# meanwhile, the next write is larger and goes to the thread.
+_LONE_BYTES_MAX = 16 * 1024
+_LONE_FACTOR = 4
 # The limit for an fsync that blocks the event loop. The node must report it before systemd's watchdog or a liveness probe kills the
 # silent process, which they do after 25 to 30 s.
 BLOCKED_S_MAX = 20
@@ -54,9 +59,11 @@ class GroupCommitSyncer:
         self._waiting.put(waiter)
         await waiter
 
-    def sync_if_quick(self) -> float | None:
-        """Run an fsync on the caller's thread and return its milliseconds. Do nothing and return None if the disk is slow or in use."""
-        if self._asked_count != self._served_count or self._stopping or not self.recent_ms or self.recent_ms[-1] > QUICK_MS:
+    def sync_if_quick(self, unsynced_bytes: int) -> float | None:
+        """Run an fsync on the caller's thread and return its milliseconds. Do nothing and return None if it would not be quick."""
+        if self._asked_count != self._served_count or self._stopping or not self.recent_ms or unsynced_bytes > _QUICK_BYTES_MAX:
+            return None
+        if self.recent_ms[-1] > (QUICK_MS * _LONE_FACTOR if unsynced_bytes <= _LONE_BYTES_MAX else QUICK_MS):
             return None
         if (error := self._flush_once()) is not None:
             raise error

@@ -74,8 +74,6 @@ _FLUSH_AFTER_CHECKS = 12
 _HOLD_BACK_STEPS, _HOLD_BACK_STEP_S = 10, 0.05
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
-# An fsync of more than this takes longer than the last one suggests, and the event loop has better things to do meanwhile.
-_QUICK_SYNC_BYTES_MAX = 32 * 1024
 _VIEW_WAL_BYTES = 16 * MIB  # about 0.1 s of replay
 
 
@@ -373,9 +371,7 @@ class RocksStore(WriteBufferedStore):
 
     def sync_if_quick(self) -> float | None:
         """Do what `sync` does on the caller's thread if that will be quick, and return its milliseconds. Otherwise return None."""
-        if self._unsynced_bytes > _QUICK_SYNC_BYTES_MAX or self._disk.is_very_short:
-            return None
-        return self._syncer.sync_if_quick()
+        return None if self._disk.is_very_short else self._syncer.sync_if_quick(self._unsynced_bytes)
 
     def sync_pending_ms(self) -> float:
         """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""

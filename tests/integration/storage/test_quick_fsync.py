@@ -57,6 +57,14 @@ async def test_only_a_small_fsync_of_a_quick_disk_runs_on_the_event_loop(tmp_pat
         assert syncs.on_loop == [is_on_loop]
 
 
+@pytest.mark.parametrize(("last_ms", "payload_bytes", "is_on_loop"), [(1.5, 10_000, True), (1.5, 20_000, False), (2.5, 100, False)])
+async def test_a_lone_write_waits_longer_for_the_disk(tmp_path, last_ms, payload_bytes, is_on_loop):
+    async with node_on_disk(tmp_path) as (node, syncs):
+        node.store._syncer.recent_ms.append(last_ms)
+        await call(node, "POST", "/v1/jobs", LATER | {"payload": "x" * payload_bytes})
+        assert syncs.on_loop == [is_on_loop]
+
+
 async def test_commands_that_did_not_fit_into_an_entry_do_not_wait_for_a_tick(tmp_path, monkeypatch):
     monkeypatch.setattr(group_commit, "QUICK_MS", 10**6)
     async with node_on_disk(tmp_path) as (node, syncs):
