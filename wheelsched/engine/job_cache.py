@@ -5,7 +5,8 @@ The cache never affects a result: replicas may cache different jobs, and any job
 The invariant `cache_agrees` says that a cached job equals what the store holds. `Transaction` maintains it by updating the cached state on
 each state write and by evicting a job whose job row is written. `CompiledRules` in `native/rows.pyx` does likewise. Code that replaces rows
 in any other way, such as installing a snapshot, must clear the cache. A leader also adds jobs between entries:
-`scheduler/firing/timer_loader.py` ahead of their due time or their claim, and `scheduler/claims/reserved_job_rows.py` for a claim.
+`scheduler/firing/timer_loader.py` ahead of their due time or their claim, `scheduler/claims/reserved_job_rows.py` for a claim, and
+`services/jobs.py` for a bulk action.
 """
 
 from __future__ import annotations

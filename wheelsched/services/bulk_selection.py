@@ -228,7 +228,7 @@ class BulkJobSelector:
     async def _select_here(
         self, wanted: JobFilter, groups: Sequence[int], marks: list[Mark], cursor: bytes | None, limit: int, verb: BulkVerb
     ) -> _Candidates:
-        page, found = await self._jobs.page_here(wanted, groups, cursor, limit), []
+        page, found = await self._jobs.page_here(wanted, groups, cursor, limit, will_change=True), []
         async for record in paced(page.jobs, wanted.tenant):
             state = record.state
             mark = marks[group_of(state.job_id, self._group_count)]

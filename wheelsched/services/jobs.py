@@ -184,7 +184,7 @@ class JobService:
         chunks = [decode_attempt_log(self._row(keys.META, chunk_key(key, chunk), job)) for chunk in log.chunks]
         return replace(log, lines=[line for part in (*chunks, log) for line in part.lines], chunks=())
 
-    def record_of(self, state: JobState) -> JobRecord | None:
+    def record_of(self, state: JobState, job_row: bytes = b"") -> JobRecord | None:
         """Load the rest of a job (spec, payload, error, result) for its state row. Return None if the job was discarded."""
         group = group_of(state.job_id, self._group_count)
         if state.status in FINAL:
@@ -192,7 +192,7 @@ class JobService:
             return self._finished_record(decode_done(row))
         if state.status == Status.DISCARDED:
             return None
-        spec, payload = split_job(self._row(keys.JOBS, job_key_of(group, state), state))
+        spec, payload = split_job(job_row or self._row(keys.JOBS, job_key_of(group, state), state))
         lease = self._dispatcher.leases.get(state.job_id)
         progress = lease.progress if lease is not None and state.status in LEASED else b""
         status = status_of(state, self._replicas.watermark_ms(group))
@@ -344,16 +344,21 @@ class JobService:
     # Listing the groups that this node leads. These methods also raise `NotLeader` in mid-scan, because a snapshot may be replacing the
     # rows of a group that was lost.
 
-    async def page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
-        """Return the next `limit` matching jobs after `cursor`, or fewer if they would not fit in one response."""
+    async def page_here(
+        self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int, *, will_change: bool = False
+    ) -> JobPage:
+        """Return the next `limit` matching jobs after `cursor`, or fewer if they would not fit in one response.
+
+        With `will_change`, the unfinished ones stay in the job cache, so that their commands need not read them again.
+        """
         self._leaders.require(*groups)
         self._listing_counts[wanted.tenant] += 1
         try:
-            return await self._scan_page(wanted, groups, cursor, limit)
+            return await self._scan_page(wanted, groups, cursor, limit, will_change)
         finally:
             self._listing_counts -= Counter([wanted.tenant])
 
-    async def _scan_page(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
+    async def _scan_page(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int, will_change: bool) -> JobPage:
         jobs: list[JobRecord] = []
         budget = PageByteBudget()
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
@@ -377,7 +382,7 @@ class JobService:
                     await self.listing.read_jobs_ahead([key for key in sort_keys[index : index + _JOBS_AT_ONCE] if key not in misses])
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
-                if place not in misses and (record := self.matching(wanted, place, None)) is not None:
+                if place not in misses and (record := self.matching(wanted, place, None, will_change=will_change)) is not None:
                     if not budget.takes(record):
                         return JobPage(jobs, cursor)
                     jobs.append(record)
@@ -403,13 +408,13 @@ class JobService:
                 yield None if row == NO_MATCH else self.matching(wanted, place, row)
         self._leaders.require(*groups)
 
-    def matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
+    def matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None, *, will_change: bool = False) -> JobRecord | None:
         """Load the job with the sort key `place` (its due time and id), and return it if it matches the filter, or else None.
 
         The filter's queue, time range and job key are left for the caller to check. If the job is finished and the caller has already read
-        its row, pass that as `done_row`.
+        its row, pass that as `done_row`. `will_change` is as for `page_here`.
         """
-        record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
+        record, job_row = self._at(wanted, place) if done_row is None else (self._finished_record(decode_done(done_row)), b"")
         if record is None or not has_wanted_origin(wanted, record.state):
             return None
         if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
@@ -418,6 +423,9 @@ class JobService:
             return None
         if not self.has_wanted_content(wanted, record):
             return None
+        if will_change and job_row:
+            self._replicas.job_cache.add(record.state, job_row)
+            self._replicas.job_cache.trim()
         if not wanted.is_basic:
             return record
         result = b"" if retry_reason(record.result) is None else record.result
@@ -454,19 +462,20 @@ class JobService:
         steps = (self.state_here(flow.state.tenant, step.job_id) for step in self._tasks(flow) if step.status == Status.DEAD)
         return any(step is not None and step.status == Status.DEAD and queue in ("", step.queue) for step in steps)
 
-    def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
-        """Return the job with this sort key, or None if its state does not match the filter.
+    def _at(self, wanted: JobFilter, place: bytes) -> tuple[JobRecord | None, bytes]:
+        """Return the job with this sort key, or None if its state does not match the filter. Also return its row if it is unfinished.
 
         A job that finished after its key was scanned is returned in its finished state.
         """
         job_id = keys.parse_place(place)[2]
-        self._leaders.require(group_of(job_id, self._group_count))
+        self._leaders.require(group := group_of(job_id, self._group_count))
         state = self.state_here(wanted.tenant, job_id)
         if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
-            return None
-        if (wanted.job_key or wanted.job_keys) and state.status in FINAL:
-            return None
-        return self.record_of(state) if has_wanted_origin(wanted, state) else None
+            return None, b""
+        if ((wanted.job_key or wanted.job_keys) and state.status in FINAL) or not has_wanted_origin(wanted, state):
+            return None, b""
+        job_row = b"" if state.status in FINAL else self._row(keys.JOBS, job_key_of(group, state), state)
+        return self.record_of(state, job_row), job_row
 
 
 def schedule_busy() -> Unavailable:
