@@ -7,6 +7,8 @@ only once the cluster has switched formats (`FormatUpgrader.require`), so no enc
 
 from __future__ import annotations
 
+from functools import cache
+
 import msgspec
 
 
@@ -18,8 +20,19 @@ def used_fields(row: msgspec.Struct, last_released: str) -> tuple[object, ...]:
     `last_released` names the last field that is always written. Every field after it counts as new, and needs an immutable default such as
     a number, a string or a tuple.
     """
-    values, defaults = msgspec.structs.astuple(row), row.__struct_defaults__
-    released_count, unused_count = row.__struct_fields__.index(last_released) + 1, 0
-    while len(values) - unused_count > released_count and values[-1 - unused_count] == defaults[-1 - unused_count]:
-        unused_count += 1
-    return values[: len(values) - unused_count]
+    values = msgspec.structs.astuple(row)
+    released_count, new_defaults = _new_fields(type(row), last_released)
+    if values[released_count:] == new_defaults:
+        return values[:released_count]
+    count = len(values)
+    while values[count - 1] == new_defaults[count - 1 - released_count]:
+        count -= 1
+    return values[:count]
+
+
+@cache
+def _new_fields(kind: type[msgspec.Struct], last_released: str) -> tuple[int, tuple[object, ...]]:
+    """Return the number of fields that are always written, and the defaults of the others."""
+    released_count = kind.__struct_fields__.index(last_released) + 1
+    new_count = len(kind.__struct_fields__) - released_count
+    return released_count, kind.__struct_defaults__[len(kind.__struct_defaults__) - new_count :]
