@@ -18,10 +18,9 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 from django.utils import timezone
 from shop.models import Order
 from shop.tasks import ask_for_review, count_orders, ship
-from structlog.testing import capture_logs
 
 from wheelsched.django import Backend, app, create_on_commit, worker
-from wheelsched.django.conf import get_app, get_client, read_settings
+from wheelsched.django.conf import get_client, install_defaults, read_settings
 from wheelsched.django.models import OutboxRow
 from wheelsched.django.outbox import get_outbox
 from wheelsched.outbox import Relay
@@ -307,14 +306,12 @@ class Configuration(SimpleTestCase):
             with self.assertRaisesRegex(ImproperlyConfigured, message):
                 Backend("default", wrong)
 
-    def test_a_cron_task_without_a_zone_gets_a_warning_unless_the_setting_gives_one(self):
-        for given, zone, warned in [({}, None, ["daily"]), ({"TIME_ZONE": "Asia/Tokyo"}, "Asia/Tokyo", [])]:
-            with override_settings(TIME_ZONE="Asia/Tokyo", WHEELSCHED=given), capture_logs() as logs:
-                own = get_app.__wrapped__()
-                daily = own.task("daily", cron="30 9 * * *")(lambda job: None)
-                with patch.object(worker, "_choose_app", return_value=own):
-                    worker.load_project.__wrapped__()
-            self.assertEqual((daily.schedule.time_zone, [line["schedule"] for line in logs]), (zone, warned))
+    def test_a_cron_task_without_a_zone_gets_that_of_the_setting_or_else_the_projects(self):
+        self.addCleanup(install_defaults)
+        for given, zone in [({}, "Asia/Tokyo"), ({"TIME_ZONE": "Europe/Berlin"}, "Europe/Berlin"), ({"TIME_ZONE": "UTC"}, None)]:
+            with override_settings(TIME_ZONE="Asia/Tokyo", WHEELSCHED=given):
+                install_defaults()
+                self.assertEqual(App().task("daily", cron="30 9 * * *")(lambda job: None).schedule.time_zone, zone)
 
     def test_a_second_app_with_handlers_has_to_be_chosen(self):
         own = App()

@@ -80,5 +80,5 @@ def test_a_misspelt_function_in_a_payload_is_quoted_unless_it_is_encrypted(node,
     Client(codec=codec).jobs.create("mail", {"task": "sned"})
     (end,) = node.work_off(app)
     assert end.status == "RETRYING"
-    assert end.error["message"].endswith("the 'task' in the job's payload; it has send")
-    assert ("sned" in end.error["message"]) == (codec is None)
+    assert str(end.exception.__cause__).endswith("the 'task' in the job's payload; it has send")
+    assert ("sned" in str(end.exception.__cause__)) == (codec is None)
