@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from datetime import datetime
-from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final, TypedDict
 
@@ -16,8 +14,6 @@ from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, wrong_argument
 from wheelsched.core.schemas.enums import OnConflictName, ParentWhenName, PriorityName
-
-log = logging.getLogger("wheelsched.client")
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -233,24 +229,17 @@ def payload_of(payload: Any) -> dict[str, Any]:
 
 def encode_payload(payload: Any) -> msgspec.Raw:
     """Return the JSON of a payload that a caller has given for a job, a flow's task or a schedule."""
-    warn_if_job(payload)
+    reject_job_as_payload(payload)
     return msgspec.Raw(encode_json(payload))
 
 
-def warn_if_job(payload: Any) -> None:
-    """Warn if a payload is itself a job. That is usually a mistake, but a program may mean to pass a job on."""
+def reject_job_as_payload(payload: Any) -> None:
+    """Raise TypeError if a payload is itself a job, which would be stored as data and never run as a call."""
     if isinstance(payload, NewJob):
-        _warn_of_job_as_payload(str(payload.queue))
-
-
-@lru_cache(maxsize=1_000)  # Warn once for each queue.
-def _warn_of_job_as_payload(queue: str) -> None:
-    log.warning(
-        "a payload is itself a job for the queue %r, so it is stored as data and will not run as a call; pass the result of new(...) "
-        "in place of the queue, as in schedules.put(name, call, cron=...) or jobs.create_many([call]), or pass payload=call.payload "
-        "to change only the arguments",
-        queue,
-    )
+        raise TypeError(
+            "the payload is itself a job; pass it in place of the queue, as in schedules.put(name, call, cron=...) or "
+            "jobs.create_many([call]), pass payload=call.payload to change only the arguments, or send call.body() as data"
+        )
 
 
 def work_of(options: Mapping[str, Any]) -> dict[str, Any]:

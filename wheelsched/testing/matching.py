@@ -8,6 +8,7 @@ from wheelsched.client import Job
 from wheelsched.client.codec import unseal_or_keep
 from wheelsched.client.encoding import decode_json
 from wheelsched.worker import Task
+from wheelsched.worker.payloads.stored_details import split_details
 from wheelsched.worker.tasks.arguments import ArgumentsSchema
 
 
@@ -18,6 +19,7 @@ def readable_payload(task: Task[Any] | None, job: Job, raw: bytes) -> Any:
     raw = unseal_or_keep(task._producer.codec, raw)
     if (reader := task._producer.reader) is not None:
         raw = reader.payload_blocking(job, raw)
+    raw, _ = split_details(raw, {})
     if isinstance(schema := task._types.payload, ArgumentsSchema):
         try:
             return schema.by_name(raw)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine
+from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine, NewJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
@@ -27,6 +27,7 @@ from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
+from wheelsched.worker.payloads.stored_details import with_details
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
 from wheelsched.worker.tasks.function import Function
 from wheelsched.worker.tasks.router import Router
@@ -103,6 +104,12 @@ async def perform(
     if isinstance(handler, Function):
         handler = handler.task
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
+    if blob is None and (schema := task._types.payload) is not None:
+        with suppress(TypeError, ValueError):  # A test may pass a payload that only another producer could send.
+            payload, details = schema.prepare(payload)
+            if details:
+                new = with_details(NewJob(queue, payload, labels=labels), details, payload, has_codec=False)
+                payload, labels = new.payload, new.labels
     now = datetime.now(UTC)
     claimed = ClaimedJob(
         job_id="job_test",

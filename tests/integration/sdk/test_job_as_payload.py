@@ -1,8 +1,8 @@
-"""A call in the place of a payload is accepted as before, and the client warns of it."""
+"""A call in the place of a payload is rejected."""
 
 import pytest
 
-from wheelsched.client import Codec, NewJob, NewSchedule, job_options
+from wheelsched.client import Codec, NewJob, NewSchedule
 from wheelsched.testing import SyncTestNode
 from wheelsched.worker import App
 
@@ -33,12 +33,12 @@ def node():
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_only_a_payload_that_is_itself_a_job_gets_a_warning_and_only_once(node, caplog, way):
-    job_options._warn_of_job_as_payload.cache_clear()
+def test_only_a_payload_that_is_itself_a_job_is_rejected(node, way):
     call = digest.new("ops")
-    for payload, count in ((call.payload, 0), ({"then": call}, 0), (call, 1), (call, 1)):
-        WAYS[way](node.client, payload)
-        assert caplog.text.count("a payload is itself a job for the queue 'reports'") == count
+    WAYS[way](node.client, call.payload)
+    WAYS[way](node.client, {"then": call})
+    with pytest.raises(TypeError, match="the payload is itself a job"):
+        WAYS[way](node.client, call)
 
 
 def test_the_advice_for_changing_only_the_arguments_works(node):

@@ -1,57 +1,202 @@
-"""Compares a value with what decoding its JSON gives back, so that a payload that would change on its way is never sent.
+"""Compares a value with what decoding its JSON gives back, so that a handler gets the value that was sent or the call is rejected.
 
-A value may still be converted to its declared type, as a dictionary is to a dataclass. Under `Any` it becomes plain JSON.
+A value may be converted to its declared type, as a dictionary is to a dataclass. Any other difference is either recorded in `Details`,
+with which the worker undoes it, or raises ValueError. Equality proves too little, because it ignores types, time zones and more.
 """
 
 from __future__ import annotations
 
+import marshal
 from collections import deque
-from collections.abc import Mapping
-from datetime import datetime
-from typing import Any
+from collections.abc import Collection, Hashable, Mapping
+from datetime import datetime, time
+from decimal import Decimal
+from typing import Any, Final
+from zoneinfo import ZoneInfo
 
-from wheelsched.worker.payloads.annotations import class_of, fields_of, is_record, item_members, key_members, members_of, value_members
+from wheelsched.client.values import is_model
+from wheelsched.worker.payloads.annotations import class_of, field_members, is_record, item_members, key_members, value_members
+from wheelsched.worker.payloads.details import Details, field_of, for_items, restore
+
+_SIMPLE: Final = frozenset({str, int, bool, float, type(None)})
+_JSON: Final = _SIMPLE | {list, dict}
+_SEQUENCES: Final = (list, tuple, deque)
+_SETS: Final = (set, frozenset)
+# For each built-in type, those from which it can be restored.
+_RESTORED_FROM: Final[Mapping[type, tuple[type, ...]]] = {
+    list: (tuple,),
+    tuple: (list,),
+    set: (list, tuple, frozenset),
+    frozenset: (list, tuple, set),
+    bytes: (bytearray,),
+    bytearray: (bytes,),
+}
 
 
-def check_unchanged(sent: Any, received: Any, members: list[Any], path: str = "$") -> None:
-    """Raise ValueError if `received` differs from `sent`, whose type is one of `members`. The message does not repeat a value."""
-    if _is_equal(sent, received):
-        return
+def compare(sent: Any, received: Any, members: list[Any], path: str = "$", *, is_converted: bool = False) -> Details:
+    """Return what `received` lacks of `sent`, whose type is one of `members`. Raise ValueError if that cannot be restored.
+
+    The message does not repeat a value. With `is_converted`, `sent` is part of a dictionary from which a record was made, and which its
+    validators are free to change.
+    """
+    if type(sent) is type(received) and _is_identical(sent, received):
+        return {}
     kind, other = class_of(type(sent)), class_of(type(received))
-    if kind is not other:
-        if kind in map(class_of, members):
-            remedy = "; add a field that tells them apart, such as a Literal tag" if is_record(kind) else ""
-            raise ValueError(f"a {kind.__qualname__} would arrive as a {other.__qualname__}{_at(path)}{remedy}")
-        if is_record(kind) and is_record(other):
-            raise ValueError(f"got {kind.__qualname__}, which would arrive as a {other.__qualname__}{_at(path)}")
-    if is_record(kind):
-        for name, annotation in fields_of(received.__class__).items() if kind is other else ():
-            check_unchanged(getattr(sent, name, None), getattr(received, name, None), members_of([annotation]), f"{path}.{name}")
-    elif isinstance(sent, Mapping) and isinstance(received, Mapping):
-        _check_mapping(sent, received, members, path)
-    elif isinstance(sent, list | tuple | deque) and isinstance(received, list | tuple | deque) and len(sent) == len(received):
-        for index, pair in enumerate(zip(sent, received, strict=True)):
-            check_unchanged(pair[0], pair[1], item_members(members, index), f"{path}[{index}]")
-    elif isinstance(sent, set | frozenset) and isinstance(received, set | frozenset):
-        declared = [class_of(member) for member in item_members(members, 0)]
-        if any(class_of(type(item)) in declared for item in sent - received):
-            raise ValueError(f"an item of a set would change on its way through JSON{_at(path)}")
-    elif kind is other and _is_different(sent, received):
-        raise ValueError(f"a {kind.__qualname__} would change on its way through JSON{_at(path)}")
+    details = {} if kind is other else _compare_types(sent, received, members, path, is_converted)
+    if is_record(other):
+        return _compare_records(sent, received, path) if kind is other else _compare_converted(sent, received, path)
+    if is_record(kind) and isinstance(received, Mapping):
+        fields = {name: getattr(sent, name, None) for name in field_members(kind) if name in received}
+        return _compare_mappings(fields, received, members, path, is_converted=True)
+    if isinstance(sent, Mapping) and isinstance(received, Mapping):
+        return _compare_mappings(sent, received, members, path, is_converted=is_converted)
+    if isinstance(sent, _SEQUENCES + _SETS) and isinstance(received, _SETS):
+        return details | _compare_sets(sent, received, members, path, is_converted)
+    if isinstance(sent, _SEQUENCES + _SETS) and isinstance(received, _SEQUENCES) and len(sent) == len(received):
+        if kind is deque and other is deque and getattr(sent, "maxlen", None) != getattr(received, "maxlen", None):
+            details["maxlen"] = getattr(sent, "maxlen", None)
+        items = [
+            compare(item, arrived, item_members(members, index), f"{path}[{index}]", is_converted=is_converted)
+            for index, (item, arrived) in enumerate(zip(sent, received, strict=True))
+        ]
+        return details | for_items("items", items)
+    if isinstance(sent, datetime | time) and isinstance(sent, other):
+        return _compare_times(sent, received, path, is_converted)
+    if kind is other and not is_converted and _is_different(sent, received):
+        raise ValueError(f"{_named(kind)} would change on its way through JSON{_at(path)}")
+    return details
 
 
-def _check_mapping(sent: Mapping[Any, Any], received: Mapping[Any, Any], members: list[Any], path: str) -> None:
-    declared_keys = [class_of(member) for member in key_members(members)]
-    # A key may have been converted, as a string is to a UUID. The keys of a dictionary keep their order.
-    in_order = dict(zip(sent, received, strict=True)) if len(sent) == len(received) and declared_keys else {}
-    for key, value in sent.items():
-        if key in received:
-            check_unchanged(value, received[key], value_members(members, key), f"{path}[...]")
-        elif key in in_order:
-            check_unchanged(key, in_order[key], key_members(members), f"{path}[key]")
-            check_unchanged(value, received[in_order[key]], value_members(members, key), f"{path}[...]")
-        elif type(key) in declared_keys:
+def _is_identical(sent: Any, received: Any) -> bool:
+    """Return whether two values are the same in every respect, if that is quick to tell."""
+    if type(sent) in _SIMPLE:
+        return bool(sent == received)
+    if type(sent) is not dict and type(sent) is not list:
+        return False
+    try:
+        # This format takes only the exact built-in types. Its version 2 does not depend on which objects are shared.
+        return marshal.dumps(sent, 2) == marshal.dumps(received, 2)
+    except ValueError:
+        return False
+
+
+def _compare_types(sent: Any, received: Any, members: list[Any], path: str, is_converted: bool) -> Details:
+    """Check a value that arrives as another type."""
+    kind, other = class_of(type(sent)), class_of(type(received))
+    classes = [cls for cls in map(class_of, members) if isinstance(cls, type) and cls is not object]
+    is_declared, is_other_declared = (any(issubclass(each, cls) for cls in classes) for each in (kind, other))
+    is_restorable = other in _RESTORED_FROM.get(kind, ()) or (kind in (str, int) and _is_equal(sent, received))
+    if is_restorable and (is_declared or (kind is tuple and not is_other_declared)):
+        return {"type": kind.__name__}
+    change = f"{_named(kind)} would arrive as {_named(other)}{_at(path)}"
+    if other in _JSON and not is_other_declared and not (kind is int and other is float):
+        raise ValueError(f"{change}; declare its type in the annotation, or convert it to plain JSON first")
+    if is_converted:
+        return {}
+    if kind in classes or received is None or (kind is int and other is float and sent != received):
+        raise ValueError(change + ("; add a field that tells them apart, such as a Literal tag" if is_record(kind) else ""))
+    if is_record(kind) and is_record(other):
+        raise ValueError(f"got {kind.__qualname__}, which would arrive as {_named(other)}{_at(path)}")
+    return {}
+
+
+def _compare_records(sent: Any, received: Any, path: str) -> Details:
+    kind = type(received)
+    members = field_members(kind)
+    details: Details = {}
+    if is_model(kind):
+        members = {**members, **{name: [] for name in sent.model_extra or ()}}
+        if (were_set := sent.model_fields_set) != received.model_fields_set:
+            unset = received.model_fields_set - were_set
+            details = {"unset": sorted(unset)} if len(unset) < len(were_set) < len(received.model_fields_set) else {"set": sorted(were_set)}
+    for name, declared in members.items():
+        item, arrived = field_of(sent, name), field_of(received, name)
+        if type(item) in _SIMPLE and type(item) is type(arrived) and item == arrived:
+            continue
+        if found := compare(item, arrived, declared, f"{path}.{name}"):
+            details[f".{name}"] = found
+    if (name := _lost_attribute(sent, received)) is not None:
+        raise ValueError(f"the attribute {name} of {_named(kind)} would be lost{_at(path)}; make it a field, or pass a copy without it")
+    return details
+
+
+def _lost_attribute(sent: Any, received: Any) -> str | None:
+    """Return the name of an attribute that is not a field and would not arrive, unless it is a cache or is made anew for each instance."""
+    kind, arrived = type(received), getattr(received, "__dict__", {})
+    for name in getattr(sent, "__dict__", ()):
+        if name not in arrived and not hasattr(kind, name) and not name.startswith("__"):
+            return str(name)
+    for name, value in (getattr(sent, "__pydantic_private__", None) or {}).items():
+        is_made_anew = getattr(kind.__private_attributes__.get(name), "default_factory", None) is not None
+        if not is_made_anew and _is_different(value, getattr(received, name, None)):
+            return str(name)
+    return None
+
+
+def _compare_converted(sent: Any, received: Any, path: str) -> Details:
+    """Compare the dictionary that was given for a record."""
+    fields = field_members(type(received)) if isinstance(sent, Mapping) else {}
+    found = {
+        f".{name}": compare(sent[name], field_of(received, name), members, f"{path}.{name}", is_converted=True)
+        for name, members in fields.items()
+        if name in sent
+    }
+    return {name: details for name, details in found.items() if details}
+
+
+def _compare_mappings(
+    sent: Mapping[Any, Any], received: Mapping[Any, Any], members: list[Any], path: str, *, is_converted: bool
+) -> Details:
+    arrived_keys, declared_keys = [*received], key_members(members)
+    positions = {key: position for position, key in enumerate(arrived_keys)}
+    keys: list[Details] = [{}] * len(received)
+    values, order = [*keys], []
+    for index, (key, value) in enumerate(sent.items()):
+        # A key may have been converted, as a string is to a UUID. It then keeps its position.
+        if (position := positions.get(key, index if len(sent) == len(received) else None)) is None:
+            if is_converted:
+                continue
             raise ValueError(f"a key of a dictionary would be lost{_at(path)}")
+        arrived = arrived_keys[position]
+        keys[position] = compare(key, arrived, declared_keys, f"{path}[key]", is_converted=is_converted)
+        values[position] = compare(value, received[arrived], value_members(members, key), f"{path}[...]", is_converted=is_converted)
+        order.append(position)
+    is_reordered = not is_converted and len(order) == len(received) and order != sorted(order)
+    return for_items("keys", keys) | for_items("values", values) | ({"order": order} if is_reordered else {})
+
+
+def _compare_sets(sent: Collection[Any], received: Collection[Any], members: list[Any], path: str, is_converted: bool) -> Details:
+    """Compare the items of a set. They have no position by which to find their details, so all must have the same."""
+    arrived, members = {item: item for item in received}, item_members(members, 0)
+    found, declared = [], [*map(class_of, members)]
+    for item in sent:
+        if isinstance(item, Hashable) and item in arrived:
+            found.append(compare(item, arrived[item], members, f"{path}[...]", is_converted=is_converted))
+        elif not declared or Any in declared or (class_of(type(item)) in declared and not is_converted):
+            raise ValueError(f"an item of a set would change on its way through JSON{_at(path)}")
+    if any(details != found[0] for details in found):
+        raise ValueError(f"the items of a set differ in their time zones or in which fields are set{_at(path)}; use a list")
+    return for_items("items", found)
+
+
+def _compare_times(sent: datetime | time, received: Any, path: str, is_converted: bool) -> Details:
+    """Compare a `datetime` or a `time`, of whose zone JSON keeps only the offset."""
+    if sent.replace(tzinfo=None) != received.replace(tzinfo=None) or sent.utcoffset() != received.utcoffset():
+        if is_converted:
+            return {}
+        raise ValueError(f"{_named(type(sent))} would change on its way through JSON{_at(path)}")
+    details: Details = {"fold": 1} if sent.fold else {}
+    if (zone := sent.tzinfo) is None:
+        return details
+    if isinstance(zone, ZoneInfo) and zone.key is not None:
+        return details | {"zone": zone.key}
+    if zone.utcoffset(None) is not None:
+        return details if sent.tzname() == received.tzname() else details | {"offset": sent.tzname()}
+    if type(zone).__module__.startswith("pytz") and isinstance(sent, datetime):
+        details["pytz"] = str(zone)
+        if restore(received, details).utcoffset() == sent.utcoffset():
+            return details
+    raise ValueError(f"the time zone of {_named(type(sent))} would be lost{_at(path)}; convert it to a ZoneInfo, or to UTC")
 
 
 def _is_equal(sent: Any, received: Any) -> bool:
@@ -62,10 +207,14 @@ def _is_equal(sent: Any, received: Any) -> bool:
 
 
 def _is_different(sent: Any, received: Any) -> bool:
-    """Return whether two objects of one class are known to differ. That is unknown for NaN, and for a class that does not compare."""
-    if isinstance(sent, datetime) and sent.tzinfo and received.tzinfo:
-        return bool(sent - received)  # in an hour that DST repeats or skips, == is always false across zones
-    return sent.__class__.__eq__ is not object.__eq__ and _is_equal(sent, sent)
+    """Return whether two objects are known to differ. That is unknown for NaN, and for a class that does not compare."""
+    if isinstance(sent, Decimal):
+        return str(sent) != str(received)  # Equality ignores the number of places.
+    return not _is_equal(sent, received) and sent.__class__.__eq__ is not object.__eq__ and _is_equal(sent, sent)
+
+
+def _named(kind: type) -> str:
+    return "None" if kind is type(None) else f"{'an' if kind.__qualname__[0] in 'AEIOaeio' else 'a'} {kind.__qualname__}"
 
 
 def _at(path: str) -> str:

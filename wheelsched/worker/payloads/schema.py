@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import types
 import typing
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -13,7 +14,9 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.values import codec_for, is_model, to_plain
 from wheelsched.worker.payloads.aliases import has_one_way_aliases, with_readable_names
 from wheelsched.worker.payloads.annotations import class_of, is_record, members_of
-from wheelsched.worker.payloads.round_trip import check_unchanged
+from wheelsched.worker.payloads.details import Details, restore
+from wheelsched.worker.payloads.round_trip import compare
+from wheelsched.worker.payloads.stored_details import DETAILS_NAME, split_details
 
 _FIELD_ERRORS_MAX: Final = 5
 
@@ -68,10 +71,24 @@ class Schema:
             raise ValueError("; ".join(problems))
         return values[0] if len(values) == 1 else _best_fit(values, decode_json(raw), reject_ambiguous)
 
-    def prepare(self, value: Any) -> Any:
-        """Return `value` in a form that the client can encode, after checking that `decode` will give it back."""
-        if type(value) is self.kind and is_simple(value):
+    def decode_payload(self, raw: bytes, labels: Mapping[str, str]) -> Any:
+        """Return the payload of a job as it was sent, with the details that were stored beside it."""
+        raw, details = split_details(raw, labels)
+        value = self.decode(raw)
+        if details is None:
             return value
+        try:
+            return self._restore(value, details)
+        except (LookupError, ImportError, TypeError, AttributeError) as error:  # This machine may lack a time zone.
+            raise ValueError(f"{DETAILS_NAME} cannot be applied: {error}") from None
+
+    def _restore(self, value: Any, details: Details) -> Any:
+        return restore(value, details)
+
+    def prepare(self, value: Any) -> tuple[Any, Details | None]:
+        """Return `value` in a form that the client can encode, and what `decode` will lack of it. Raise if anything else would change."""
+        if (type(value) is self.kind or self.kind is Any) and is_simple(value):
+            return value, None
         # Unknown fields are ignored, so a record of another class could pass for one whose fields all have defaults.
         if is_record(self.kind) and is_record(type(value)) and not isinstance(value, class_of(self.kind)):
             raise ValueError(f"got {type(value).__qualname__}")
@@ -82,15 +99,13 @@ class Schema:
         except TypeError:
             raw = encode_json(prepared := to_plain(value))  # sets and nested bytes, which the type converts back
         received = self.decode(raw)
-        if self._is_nested or not is_bytes:
-            check_unchanged(value, received, self._members)
-        return prepared
+        return prepared, compare(value, received, self._members) if self._is_nested or not is_bytes else None
 
 
 def is_simple(value: Any) -> bool:
     """Return whether `value` is certain to survive JSON. Other text may have a lone surrogate, and an integer too many digits."""
     kind = type(value)
-    return (kind is str and value.isascii()) or (kind is int and value.bit_length() < 64) or kind is bool
+    return (kind is str and value.isascii()) or (kind is int and value.bit_length() < 64) or kind is bool or value is None
 
 
 def _best_fit(values: list[Any], data: Any, reject_ambiguous: bool) -> Any:

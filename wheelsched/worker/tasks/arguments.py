@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -12,7 +12,8 @@ import msgspec
 from wheelsched.client.encoding import decode, decode_json
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.outcomes import ArgumentsMismatch, encode_result
-from wheelsched.worker.payloads.schema import Schema, is_simple
+from wheelsched.worker.payloads.details import Details, restore
+from wheelsched.worker.payloads.schema import Schema
 from wheelsched.worker.tasks.signature import HandlerTypes
 
 # How many ways of calling one function are remembered. Only one with `*args` or `**kwargs` can have more.
@@ -43,32 +44,6 @@ class _Payload(msgspec.Struct, forbid_unknown_fields=True):
                     raise ValueError(f"Object contains unknown field `{name}`")
 
 
-class _Unannotated(Schema):
-    """The type of a parameter without an annotation. It takes only what JSON gives back unchanged, except that a tuple becomes a list."""
-
-    def __init__(self) -> None:
-        super().__init__(Any)
-
-    def prepare(self, value: Any) -> Any:
-        if is_simple(value):
-            return value
-        _check_plain(value)
-        return super().prepare(value)
-
-
-def _check_plain(value: Any) -> None:
-    pending, seen = [value], set()
-    while pending:
-        item = pending.pop()
-        if not isinstance(item, str | int | float | list | tuple | dict | None):
-            raise ValueError(f"a {type(item).__qualname__} would arrive as plain JSON; annotate the parameter with its type, or with Any")
-        if isinstance(item, dict) and not all(isinstance(key, str) for key in item):
-            raise ValueError("a dictionary's keys would arrive as strings; annotate the parameter with its type, or with Any")
-        if isinstance(item, list | tuple | dict) and id(item) not in seen:
-            seen.add(id(item))
-            pending += item.values() if isinstance(item, dict) else item
-
-
 class ArgumentsSchema(Schema):
     """Converts each argument by its parameter's type. A scheduled run has no payload, which is a call without arguments."""
 
@@ -83,13 +58,34 @@ class ArgumentsSchema(Schema):
             payload = decode(raw, _Payload | None) or _Payload()  # type: ignore[arg-type]
         except msgspec.DecodeError as error:
             raise ValueError(f'{error}; expected {{"args": [...], "kwargs": {{...}}}}') from None
-        return self._convert(payload.args or (), payload.kwargs or {}, lambda schema, value: schema.decode(bytes(value)))
+        call = Arguments(payload.args or [], payload.kwargs or {})
+        for name, place in self._receivers_of(len(call.args), tuple(call.kwargs)):
+            values: Any = call.args if type(place) is int else call.kwargs
+            try:
+                values[place] = self._schemas[name].decode(bytes(values[place]))
+            except (TypeError, ValueError) as error:
+                raise _mismatch(name, error) from None
+        return call
 
-    def prepare(self, value: Any) -> Any:
+    def prepare(self, value: Any) -> tuple[Any, Details | None]:
+        """Prepare each argument. The details have those of each argument under its position or keyword."""
         if not isinstance(value, Mapping) or not value.keys() <= {"task", "args", "kwargs"}:
             return super().prepare(value)
-        args, kwargs = self._convert(value.get("args") or (), value.get("kwargs") or {}, lambda schema, item: schema.prepare(item))
-        return {**value, "args": args, "kwargs": kwargs}
+        args, kwargs = [*(value.get("args") or ())], {**(value.get("kwargs") or {})}
+        details: Details = {}
+        for name, place in self._receivers_of(len(args), tuple(kwargs)):
+            values: Any = args if type(place) is int else kwargs
+            try:
+                values[place], found = self._schemas[name].prepare(values[place])
+            except (TypeError, ValueError) as error:
+                raise _mismatch(name, error) from None
+            if found:
+                details[str(place) if type(place) is int else f".{place}"] = found
+        return {**value, "args": args, "kwargs": kwargs}, details
+
+    def _restore(self, value: Arguments, details: Details) -> Arguments:
+        args = [restore(item, details.get(str(position), {})) for position, item in enumerate(value.args)]
+        return Arguments(args, {name: restore(item, details.get(f".{name}", {})) for name, item in value.kwargs.items()})
 
     def by_name(self, raw: bytes) -> dict[str, Any]:
         """Return a call's arguments by parameter, with the defaults. They are JSON values where possible, so that they can be compared."""
@@ -98,15 +94,9 @@ class ArgumentsSchema(Schema):
         bound.apply_defaults()
         return {name: _as_json(value) for name, value in bound.arguments.items()}
 
-    def _convert(self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[Schema, Any], Any]) -> Arguments:
-        converted = Arguments([*args], {**kwargs})
-        for name, place in self._receivers_of(len(args), tuple(kwargs)):
-            values: Any = converted.args if type(place) is int else converted.kwargs
-            try:
-                values[place] = convert(self._schemas[name], values[place])
-            except (TypeError, ValueError) as error:
-                raise ArgumentsMismatch(f"argument {name!r}: {error}") from None
-        return converted
+
+def _mismatch(parameter: str, error: Exception) -> ArgumentsMismatch:
+    return ArgumentsMismatch(f"argument {parameter!r}: {error}")
 
 
 def _receivers(signature: inspect.Signature, count: int, keywords: tuple[str, ...]) -> list[tuple[str, int | str]]:
@@ -140,7 +130,7 @@ class FunctionTypes(HandlerTypes):
 
     def _schema_of(self, parameter: inspect.Parameter) -> Schema:
         if parameter.annotation is parameter.empty:
-            return _Unannotated()
+            return Schema(Any, is_nested=True)
         try:
             kind = self._resolve(parameter.annotation)
             if getattr(kind, "__origin__", kind) is Job:

@@ -115,7 +115,7 @@ def _payload_problem(task: Task[Any], job: ClaimedJob) -> tuple[str | None, Prob
                 return name_in_payload(job), "missing" if isinstance(error, ImportError) else "arguments", str(error)
         elif (schema := task._types.payload) is not None:
             try:
-                schema.decode(bytes(job.payload_raw))
+                schema.decode_payload(bytes(job.payload_raw), job.labels)
             except ValueError as error:
                 return task.name, "arguments", f"the payload is not a valid {schema.name}: {error}"
     return None

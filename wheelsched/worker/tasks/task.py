@@ -16,7 +16,7 @@ from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, J
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import wrong_argument
-from wheelsched.client.job_options import warn_if_job, work_of
+from wheelsched.client.job_options import reject_job_as_payload, work_of
 from wheelsched.client.schedules import DefaultZone
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
@@ -26,6 +26,7 @@ from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
+from wheelsched.worker.payloads.stored_details import with_details
 from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.signature import HandlerTypes
 from wheelsched.worker.tasks.stray_jobs import (
@@ -184,7 +185,7 @@ class Task(Generic[R, P]):
             job._claimed = replace(job._claimed, max_attempts=max_attempts)
         if (schema := self._types.payload) is not None:
             try:
-                job._payload = (schema.decode(job.payload_raw),)
+                job._payload = (schema.decode_payload(job.payload_raw, job._claimed.labels),)
             except ArgumentsMismatch as error:
                 raise ArgumentsMismatch(self._mismatch(error)) from None
             except ValueError as error:
@@ -259,18 +260,24 @@ class Task(Generic[R, P]):
         not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
         merged: dict[str, Any] = {name: value for name, value in self.options.items() if name not in not_inherited} | dict(options)
         # The client would no longer see a job once a type, a hook or the codec has converted it.
-        warn_if_job(payload)
+        reject_job_as_payload(payload)
         for step in steps.values() if isinstance(steps := merged.get("tasks"), dict) else ():
-            warn_if_job(step.get("payload") if isinstance(step, Mapping) else None)
+            reject_job_as_payload(step.get("payload") if isinstance(step, Mapping) else None)
         is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
+        details = None
         if (schema := self._types.payload) is not None and not is_elsewhere:
             try:
-                payload = schema.prepare(payload)
+                payload, details = schema.prepare(payload)
             except (TypeError, ValueError) as error:
                 raise InvalidPayload(self._mismatch(error)) from None
         new = self._labelled(PreparedJob(queue or self.queue, payload, **merged))
         if hooks := self._producer.on_enqueue:
             new = apply_hooks(hooks, new, self._labelled)
+        if details and not new.target:
+            try:
+                new = with_details(new, details, payload, has_codec=self._producer.codec is not None)
+            except ValueError as error:
+                raise InvalidPayload(self._mismatch(error)) from None
         return prepared(new, self)
 
     def _missing_options(self, claimed: ClaimedJob) -> dict[str, Any]:

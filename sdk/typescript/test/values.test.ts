@@ -1,0 +1,38 @@
+/** A value is sent with its content, or rejected at the call. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { runInNewContext } from "node:vm";
+import { clientOf, fakeNode } from "./fake-node.js";
+
+const CODEC = { encode: (data: Buffer) => data, decode: (data: Buffer) => data };
+const LOSSY = [
+  ...[new Set([1]), new Map([[1, 2]]), new Error("x"), /x/, Promise.resolve(), new Uint8Array(1), new ArrayBuffer(1), new WeakMap()],
+  ...[Number.NaN, Number.NEGATIVE_INFINITY, new Date(Number.NaN), () => 1, Symbol("x"), [1].values(), new URLSearchParams("a=1")],
+  ...[runInNewContext("new Set([1])"), runInNewContext("new Error()"), { toJSON: () => new Set([1]) }],
+];
+
+test("a payload that would lose content is rejected wherever it is given", async (t) => {
+  const node = await fakeNode(t, () => ({ body: {} }));
+  for (const codec of [undefined, CODEC]) {
+    const { jobs, schedules } = clientOf(t, node.url, { codec });
+    for (const value of LOSSY) {
+      const payload = { items: [value] };
+      const error = { name: "TypeError", message: /^JSON would lose .*items\[0\]; convert it/ };
+      await assert.rejects(jobs.create("q", payload), error);
+      await assert.rejects(jobs.create("q", null, { tasks: { a: { payload } } }), error);
+      await assert.rejects(schedules.put("s", { jobTemplate: { queue: "q", payload } }), error);
+    }
+  }
+  assert.deepEqual(node.requests, []);
+});
+
+test("dates, big integers, instances and missing values are sent as before", async (t) => {
+  class Point {
+    x = 1;
+  }
+  const node = await fakeNode(t, () => ({ body: {} }));
+  const payload = [new Date(0), 2n ** 64n, new Point(), { a: undefined }, runInNewContext("({ b: [] })"), new URL("http://a/")];
+  await clientOf(t, node.url).jobs.create("q", payload);
+  assert.ok(node.requests[0]?.text.includes('["1970-01-01T00:00:00.000Z",18446744073709551616,{"x":1},{},{"b":[]},"http://a/"]'));
+});

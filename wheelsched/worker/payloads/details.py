@@ -1,0 +1,110 @@
+"""`Details`: what JSON does not keep of a value, in a form that is JSON itself. `round_trip.py` finds them, and `restore` puts them back.
+
+They are a tree with the value's shape. Each node is a dictionary that has some of these keys:
+
+- `type`: the name of the built-in type, such as `tuple`, and `maxlen` for a deque.
+- `set` or `unset`: the fields of a pydantic model that were set, or were not.
+- `zone`, `pytz`, `offset` and `fold`: the name of a time's `ZoneInfo`, pytz zone or fixed offset, and its fold.
+- `.NAME`: the details of a record's field.
+- `items`, `keys` and `values`: a list with the details of each, or the details that all of them share.
+- `order`: the positions in which a dictionary's keys were sent.
+
+Stored jobs have these, so a key never changes its meaning. One that does not suit the value is ignored, because a deployment may have
+changed the declared type.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, time, timezone
+from enum import Enum
+from itertools import chain, repeat
+from typing import Any, Final, TypeAlias
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from wheelsched.client.values import is_model
+from wheelsched.worker.payloads.annotations import is_record
+
+Details: TypeAlias = dict[str, Any]
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
+# For each name in `type`, the type and those from which it is restored.
+_TYPES: Final[Mapping[str, tuple[Callable[[Any], Any], tuple[type, ...]]]] = {
+    **{kind.__name__: (kind, _COLLECTIONS) for kind in _COLLECTIONS},
+    **{kind.__name__: (kind, (bytes, bytearray)) for kind in (bytes, bytearray)},
+    "str": (str, (str,)),
+    "int": (int, (int, float)),
+}
+
+
+def for_items(key: str, items: Sequence[Details]) -> Details:
+    """Return the details of a collection's items under `key`, in their shortest form."""
+    if not any(items):
+        return {}
+    return {key: items[0] if items.count(items[0]) == len(items) else items}
+
+
+def field_of(record: Any, name: str) -> Any:
+    """Return a record's field, or an extra one of a pydantic model."""
+    extra = getattr(record, "__pydantic_extra__", None)
+    return extra[name] if extra and name in extra else getattr(record, name, None)
+
+
+def restore(value: Any, details: Details) -> Any:
+    """Return the decoded `value` as it was sent. Records are changed in place."""
+    if not details:
+        return value
+    if isinstance(value, datetime | time):
+        return _restore_time(value, details)
+    if is_record(type(value)):
+        return _restore_record(value, details)
+    if isinstance(value, dict):
+        pairs = [*zip(_restore_each(value, details.get("keys")), _restore_each(value.values(), details.get("values")), strict=True)]
+        if len(order := details.get("order", ())) == len(pairs):
+            pairs = [pairs[position] for position in order]
+        value.clear()
+        for key, item in pairs:
+            value[key] = item
+    elif isinstance(value, deque):
+        value = deque(_restore_each(value, details.get("items")), details.get("maxlen", value.maxlen))
+    elif isinstance(value, _COLLECTIONS) and "items" in details:
+        value = getattr(type(value), "_make", type(value))(_restore_each(value, details["items"]))
+    kind, sources = _TYPES.get(details.get("type", ""), (None, ()))
+    return kind(value.value if isinstance(value, Enum) else value) if kind is not None and isinstance(value, sources) else value
+
+
+def _restore_each(items: Iterable[Any], details: Details | list[Details] | None) -> list[Any]:
+    each = chain(details, repeat({})) if isinstance(details, list) else repeat(details or {})
+    return [*map(restore, items, each)]
+
+
+def _restore_record(record: Any, details: Details) -> Any:
+    extra = getattr(record, "__pydantic_extra__", None) or {}
+    for key, inner in details.items():
+        if key.startswith(".") and (item := field_of(record, name := key[1:])) is not None:
+            if name in extra:
+                extra[name] = restore(item, inner)
+            else:
+                (force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__)(record, name, restore(item, inner))
+    if is_model(type(record)):
+        were_set = set(details.get("set", record.model_fields_set)) - set(details.get("unset", ()))
+        object.__setattr__(record, "__pydantic_fields_set__", were_set)
+    return record
+
+
+def _restore_time(value: datetime | time, details: Details) -> datetime | time:
+    value, offset = value.replace(fold=details.get("fold", 0)), value.utcoffset()
+    if "offset" in details and offset is not None:
+        return value.replace(tzinfo=timezone(offset, details["offset"] or ""))
+    if "pytz" in details and isinstance(value, datetime):
+        return value.astimezone(importlib.import_module("pytz").timezone(details["pytz"])).replace(fold=value.fold)
+    if "zone" not in details:
+        return value
+    restored = value.replace(tzinfo=(zone := ZoneInfo(details["zone"])))
+    # If the zone's rules have changed since the job was enqueued, the instant counts.
+    return value.astimezone(zone) if isinstance(value, datetime) and restored.utcoffset() != offset else restored
