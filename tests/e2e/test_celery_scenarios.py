@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.harness.celery_workers import Shop, broker_url, get, guide_block, jobs_of, running_redis, wait_for
+from tests.harness.celery_workers import Shop, broker_url, get, jobs_of, running_redis, wait_for
 from tests.harness.links import free_ports
 from wheelsched.client import Client
 
@@ -94,7 +94,6 @@ def test_a_late_task_runs_again_only_if_its_exit_status_is_a_failure(node, tmp_p
 
 def test_150_tasks_succeed_through_a_restart_of_their_result_backend(node, tmp_path):
     (port,), settings = free_ports(1), {"task_track_started": True, "broker_transport_options": {}}
-    exec(guide_block("With a Redis result backend"), {}, settings)
     with ExitStack() as first_redis, Client(node.url) as client, Shop(broker_url(node.url), tmp_path, **settings) as shop:
         shop.settings["result_backend"], _ = first_redis.enter_context(running_redis(port))
         for number in range(150):
@@ -107,12 +106,11 @@ def test_150_tasks_succeed_through_a_restart_of_their_result_backend(node, tmp_p
             for job in client.jobs.iterate(queue="celery"):
                 client.jobs.wait(job, timeout_s=120)
         assert [shop.runs()[number] for number in range(150)] == [1] * 150
-        assert "result_backend_always_retry" not in shop.log()
 
 
-def test_a_worker_without_that_setting_warns_and_outlasts_an_expired_task(node, tmp_path):
+def test_a_worker_that_gives_up_on_its_result_backend_outlasts_an_expired_task(node, tmp_path):
     (port,) = free_ports(1)
-    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path) as shop:
+    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path, result_backend_max_retries=0) as shop:
         shop.settings["result_backend"] = f"redis://127.0.0.1:{port}"
         result = shop.send("add", 1, 2, expires=0.001)
         shop.start_worker(concurrency=1)
@@ -121,4 +119,3 @@ def test_a_worker_without_that_setting_warns_and_outlasts_an_expired_task(node, 
             wait_for(lambda: jobs_of(client, result)[0].status == "CANCELLED", "the expiry")
             shop.send("mark", "next")
             shop.wait_for_runs("next")
-        assert "Set result_backend_always_retry" in shop.log()

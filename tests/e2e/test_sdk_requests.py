@@ -196,7 +196,7 @@ def test_on_format_7_a_large_callback_gets_the_header_unless_it_has_a_key_or_no_
             impatient.jobs.create("q", payload_ref=ref + ".json")
 
 
-def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):
+def test_typescript_names_runs_and_tasks(in_node):
     labels, warnings = in_node("""
         const { jobs, schedules } = client, tasks = { first: { name: "charge" } };
         async function taskOf(flow) {
@@ -211,8 +211,7 @@ def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):
         return [...found, await taskOf(await schedules.run("s"))].map((job) => job.labels);
     """)
     assert labels == [{"team": "a", "task": "digest"}, {"task": "charge"}, {"task": "charge"}]
-    (warning,) = warnings
-    assert warning.startswith("schedule s: it runs when either day of month 1-7")
+    assert warnings == []
 
 
 def test_typescript_spells_only_the_advice_on_unknown_fields_in_camel_case(in_node):

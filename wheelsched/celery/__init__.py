@@ -47,6 +47,14 @@ def _add_bootstep(sender: Any, **_: Any) -> None:
     # Celery only logs an exception in a signal's receiver. The step is given by name, so that a failure to import it stops the worker.
     if uses_wheelsched(sender.app.connection_for_read()):
         sender.app.steps["consumer"].add("wheelsched.celery.worker:WheelschedStep")
+        _wait_for_redis_results(sender.app)
+
+
+def _wait_for_redis_results(app: Any) -> None:
+    """Make a Redis result backend retry. Tasks keep arriving while it is down, and each would become a dead letter after it has run."""
+    if any(kind.__module__ == "celery.backends.redis" for kind in type(app.backend).__mro__):
+        # Each thread makes a backend of its own from the settings. This runs before the pool has started.
+        app.conf.result_backend_always_retry = app.backend.always_retry = True
 
 
 Connection.__init__ = _init_keeping_tls

@@ -60,7 +60,6 @@ class WheelschedStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         if isinstance(consumer.app.backend, RPCBackend):
             raise UnsupportedFeature(RPC_BACKEND)
-        _warn_if_results_are_not_retried(consumer.app)
         self._pool = consumer.pool
         if runs_in_worker_process(self._pool):
             follow_outcomes()
@@ -270,12 +269,6 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._controller.hostname}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
-
-
-def _warn_if_results_are_not_retried(app: Any) -> None:
-    is_redis = any(kind.__module__ == "celery.backends.redis" for kind in type(app.backend).__mro__)
-    if is_redis and not app.conf.result_backend_always_retry:
-        log.warning("Set result_backend_always_retry = True. Without it, tasks become dead letters while the Redis result backend is down")
 
 
 def _free_slot(consumer: Any, delivery: Delivery) -> None:

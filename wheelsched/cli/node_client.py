@@ -92,7 +92,6 @@ class _JobFacts(TypedDict, total=False):
 class _ScheduleFacts(TypedDict, total=False):
     name: str
     version: int
-    warnings: list[str]
 
 
 class BatchItemResult(msgspec.Struct):

@@ -17,7 +17,6 @@ from wheelsched.cli.options import CommandContext
 from wheelsched.cli.output import advancer, print_notice
 from wheelsched.cli.schedule_export import Document, ExportedSchedule, compact_json, is_listing, is_printed, name_some, parts_with_blobs
 from wheelsched.client.encoding import path_segment
-from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.transport import Repeat
 from wheelsched.core import exact_json
 from wheelsched.core.errors import Forbidden, InvalidRequest, NameTaken, NotFound, WheelschedError
@@ -153,7 +152,6 @@ def _store(
 
     def on_done(entry: _Entry, result: BatchItemResult) -> None:
         nonlocal existed
-        log_warnings(result.schedule["name"], result.schedule.get("warnings", ()))
         existed += result.status == 200 if total is None else entry.action == "replace"
 
     sent: BatchSendResult[_Entry] = send(

@@ -20,7 +20,6 @@ from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, gi
 from wheelsched.cli.output import Output
 from wheelsched.cli.schedule_export import print_export
 from wheelsched.cli.schedule_files import put_from_file
-from wheelsched.client.schedule_warnings import suppressing_warnings
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
@@ -242,14 +241,13 @@ def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version:
 def _report(session: CommandContext, store: Callable[[], dict[str, Any]]) -> None:
     """Call `store`, and print the schedule that it returns, with its next run and its warnings.
 
-    Scripts read the warnings as `note:` lines on stdout. With `--json`, the client logs them to stderr instead.
+    Scripts read the warnings as `note:` lines on stdout.
     """
     output = session.output
     if output.as_json:
         output.document(store())
         return
-    with suppressing_warnings():
-        schedule = store()
+    schedule = store()
     zone = f" {schedule['time_zone']}" if schedule.get("time_zone") else ""
     paused = ", paused" if schedule.get("paused") else ", in shadow mode" if schedule.get("shadow") else ""
     timing = schedule["words"].lower() if schedule.get("every_s") and schedule.get("words") else when(schedule)

@@ -7,11 +7,9 @@ compares the decoded payloads, and sends the stored envelope in place of its own
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -27,9 +25,6 @@ from wheelsched.client.types import Job
 from wheelsched.core.envelopes import MARK, is_envelope
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
-
-log = logging.getLogger("wheelsched.client")
-
 
 # A page of jobs costs about as much as this many single reads.
 _READS_PER_PAGE: Final = 50
@@ -88,21 +83,20 @@ async def _read_siblings(calls: Calls, rejected: Sequence[tuple[bytes, Idempoten
     return found
 
 
-def assume_repeat(error: IdempotencyKeyReused, queue: str | None) -> bool:
-    """Return whether a create whose payload cannot be compared counts as a repeat, and warn if so."""
+def continues_fan_out(error: IdempotencyKeyReused, *, is_in_fan_out: bool) -> bool:
+    """Return whether a create whose payload cannot be compared counts as a repeat. Otherwise add the reason to `error`.
+
+    Only a fan-out's parent or child does. Its handler repeats every key after a crash, and could never finish if that were an error.
+    """
     if error.same_queue is False or error.same_task is False:
         return False
-    _warn_of_assumption(queue)
-    return True
-
-
-@lru_cache(maxsize=1_000)  # Warn once for each queue.
-def _warn_of_assumption(queue: str | None) -> None:
-    log.warning(
-        "a create for the queue %r reused an idempotency key, and counts as a repeat although its encoded payload could not be compared; "
-        "make sure that different jobs never share a key",
-        queue,
-    )
+    if not is_in_fan_out:
+        error.detail += (
+            "; the encoded payloads could not be compared, which needs the scope read and is impossible for a flow's tasks, "
+            f"so this may be a repeat of {error.job_id}"
+        )
+        error.args = (error.detail,)
+    return is_in_fan_out
 
 
 async def _compare(
@@ -116,6 +110,7 @@ async def _compare(
     if (job_id := error.job_id) is None:
         return await _kept_job(calls, wanted, error)
     path, queue = f"/v1/jobs/{job_id}", _field(wanted, "queue")
+    is_in_fan_out = bool(_field(wanted, "parent") or _field(wanted, "wait_for_children"))
     try:
         is_listed = job_id in known and "tasks" not in wanted  # A listing omits the tasks of a flow.
         stored = known[job_id] if is_listed else await _read(calls, path)
@@ -123,7 +118,7 @@ async def _compare(
     except NotFound:
         raise error from None
     except Forbidden:
-        if not assume_repeat(error, queue):
+        if not continues_fan_out(error, is_in_fan_out=is_in_fan_out):
             raise error from None
         return Job(job_id=job_id, queue=queue or "", status="SCHEDULED", fire_at=datetime.now(UTC), parent=_field(wanted, "parent"))
     if queue not in (None, _field(stored, "queue")):
@@ -136,7 +131,7 @@ async def _compare(
             is_same = is_same_json(unseal(codec, payload), unseal(codec, _payload(wanted)))
     if is_same is False:
         raise error
-    if (is_same is None or has_encoded_tasks) and not assume_repeat(error, queue):
+    if (is_same is None or has_encoded_tasks) and not continues_fan_out(error, is_in_fan_out=is_in_fan_out):
         raise error
     # The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
     if has_encoded_tasks or payload is None or not is_envelope(payload):

@@ -34,8 +34,10 @@ def checked_enqueue_timeout(timeout_s: Seconds) -> float:
 
 
 def is_outage(result: object) -> bool:
-    """Return whether `result` is an error that a node's restart can cause. A certificate that is not trusted stays so."""
-    return isinstance(result, Unavailable | OutcomeUnknown) and not hasattr(result.__cause__, "verify_code")
+    """Return whether `result` is an error that a node's restart can cause, unlike an old format or an untrusted certificate."""
+    return (
+        isinstance(result, Unavailable | OutcomeUnknown) and result.required_format is None and not hasattr(result.__cause__, "verify_code")
+    )
 
 
 class OutageState:

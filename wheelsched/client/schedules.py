@@ -27,7 +27,6 @@ from wheelsched.client.job_options import (
     time_of,
     work_of,
 )
-from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
@@ -297,7 +296,7 @@ class Schedules:
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
         body = await by_reference(self._calls, body, has_key=idempotency_key is not None)
-        return await self._store("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
+        return await self._schedule("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
 
     async def put(
         self, name: str, queue: str | NewJob, payload: Any = None, *, if_version: int | None = None, **options: Unpack[ScheduleOptions]
@@ -313,7 +312,7 @@ class Schedules:
             if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
-        return await self._store("PUT", _path(name), body=body, **at_version(if_version))
+        return await self._schedule("PUT", _path(name), body=body, **at_version(if_version))
 
     async def put_many(
         self, schedules: Iterable[NewSchedule | Mapping[str, Any]], *, return_errors: bool = False
@@ -330,9 +329,6 @@ class Schedules:
         wanted = [schedule if isinstance(schedule, NewSchedule) else _schedule_from_fields(schedule) for schedule in schedules]
         items = [await by_reference(self._calls, await self._encode(schedule)) for schedule in wanted]
         results = await self._calls.send_many("/v1/schedules:batch", "schedules", items, _Stored)
-        for result in results:
-            if isinstance(result, Schedule):
-                log_warnings(result.name, result.warnings)
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results, "schedules")
         return results
@@ -347,14 +343,14 @@ class Schedules:
         body = _own({field: value for field, value in changes.items() if field in _OWN})
         nested = {field: value for field, value in changes.items() if field not in _OWN}
         if not nested:
-            return await self._store("PATCH", _path(name), body=encode_object(body), **at_version(if_version))
+            return await self._schedule("PATCH", _path(name), body=encode_object(body), **at_version(if_version))
         tries = 0
         while True:
             tries += 1
             current = await self._calls.ask("GET", _path(name), _Current)
             merged = seal_request(self._calls.codec, encode_object({**body, **current.changed(nested)}))
             try:
-                return await self._store("PATCH", _path(name), body=merged, **at_version(if_version or current.version))
+                return await self._schedule("PATCH", _path(name), body=merged, **at_version(if_version or current.version))
             except (VersionMismatch, OutcomeUnknown):
                 # Somebody else changed it meanwhile, or this very change did.
                 if if_version is not None or tries > self._calls.transport.retries:
@@ -479,11 +475,6 @@ class Schedules:
         if codec is None:
             return body
         return await keep_unchanged_payloads(self._calls, codec, _path(schedule.name), seal_request(codec, body))
-
-    async def _store(self, method: str, path: str, **options: Any) -> Schedule:
-        stored = await self._schedule(method, path, **options)
-        log_warnings(stored.name, stored.warnings)
-        return stored
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
         if "body" in options:

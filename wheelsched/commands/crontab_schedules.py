@@ -13,8 +13,6 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, NewSchedule, Schedule
-from wheelsched.client.schedule_warnings import rewording_warnings
-from wheelsched.commands.crontab_advice import reworded
 from wheelsched.commands.crontab_file import CrontabFile, CrontabLine, CrontabVersion
 from wheelsched.commands.crontab_identity import (
     IDENTITY_LABELS,
@@ -117,10 +115,9 @@ class CrontabSchedules:
         self._warn(changes)
         # Deleting comes first, so that the old and the new form of a command never both run.
         await self._delete(changes.to_delete)
-        with rewording_warnings(reworded):
-            failures = await self._relabel(changes.to_relabel)
-            if changes.to_store:
-                failures += [(schedule.name, error) for schedule, error in await _store(self._client, changes.to_store, keep_edits=True)]
+        failures = await self._relabel(changes.to_relabel)
+        if changes.to_store:
+            failures += [(schedule.name, error) for schedule, error in await _store(self._client, changes.to_store, keep_edits=True)]
         self._on_failures(failures, changes.bindings, is_first=is_first)
         if changes.to_store or changes.to_relabel:
             # Another machine may have stored another version meanwhile.

@@ -1,8 +1,4 @@
-"""Build the `warnings` of a schedule: sentences about behaviour that may surprise its author.
-
-Clients log each kind of warning once, and tell the kinds apart by the last four words that contain no digit or slash
-(`client/schedule_warnings.py`). So every sentence needs an ending of its own, with none of the schedule's values in it.
-"""
+"""Build the `warnings` of a schedule: sentences about behaviour that may surprise its author."""
 
 from __future__ import annotations
 

@@ -4,11 +4,11 @@ import { sharedValue } from "./copies.js";
 import { VERSION } from "./generated/version.js";
 import type { AnyPayloads } from "./job-types.js";
 import { Jobs } from "./jobs.js";
+import { checkOptionNames } from "./known-options.js";
 import { Queues } from "./queues.js";
 import { Schedules } from "./schedules.js";
 import { Tasks } from "./tasks.js";
 import { bodyOf, type CallOptions, type ClientOptions, Transport } from "./transport.js";
-import { warnOfUnknownOptions } from "./warnings.js";
 
 export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" | "signal"> {
   /** The JSON body, with fields in camel case. */
@@ -47,8 +47,8 @@ export class Client<Payloads = AnyPayloads> {
   readonly #creating = new Set<Promise<unknown>>();
 
   constructor(options: ClientOptions = {}) {
-    warnOfUnknownOptions("Client", options, OPTIONS);
-    if (options.backoff) warnOfUnknownOptions("the backoff of Client", options.backoff, { initialS: true, capS: true });
+    checkOptionNames("Client", options, OPTIONS);
+    if (options.backoff) checkOptionNames("the backoff of Client", options.backoff, { initialS: true, capS: true });
     const transport = new Transport(options);
     transports.set(this, transport);
     this.jobs = new Jobs(transport, this.#creating);

@@ -64,8 +64,9 @@ export class EnqueueDeadline {
   }
 }
 
-/** Returns whether a node's restart can cause `error`. A certificate that is not trusted stays so. */
+/** Returns whether a node's restart can cause `error`. An old format or an untrusted certificate is not such an error. */
 function isOutage(error: WheelschedError): boolean {
   const code = String((error.cause as { code?: unknown } | undefined)?.code);
-  return (error instanceof UnavailableError || error instanceof OutcomeUnknownError) && !UNTRUSTED_CERTIFICATE.test(code);
+  const isTemporary = error instanceof UnavailableError || error instanceof OutcomeUnknownError;
+  return isTemporary && error.requiredFormat === undefined && !UNTRUSTED_CERTIFICATE.test(code);
 }

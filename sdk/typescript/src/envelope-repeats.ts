@@ -15,10 +15,14 @@ import { parse } from "./json.js";
 import type { SiblingReads } from "./sibling-reads.js";
 import { bodyOf, type Transport } from "./transport.js";
 
-type Create = Work & { queue?: string; parent?: string; jobKey?: string; onConflict?: string; checkpoint?: unknown };
-
-const WARNED_QUEUES_MAX = 1_000;
-const warnedQueues = new Set<string | undefined>();
+type Create = Work & {
+  queue?: string;
+  parent?: string;
+  waitForChildren?: boolean;
+  jobKey?: string;
+  onConflict?: string;
+  checkpoint?: unknown;
+};
 
 /** Sends an encoded create. If it repeats an earlier one, returns that job. */
 export async function createOnce(
@@ -42,7 +46,7 @@ export async function createOnce(
       stored = (listed as Create | undefined) ?? (await read(transport, `/v1/jobs/${jobId}`));
     } catch (failure) {
       if (!(failure instanceof ForbiddenError)) throw failure instanceof NotFoundError ? error : failure;
-      assumeRepeat(error, wanted.queue);
+      requireFanOut(error, wanted);
       return { jobId, queue: wanted.queue, status: "SCHEDULED", labels: {} } as Job;
     }
     const payload = await storedPayload(transport, stored);
@@ -50,19 +54,23 @@ export async function createOnce(
     if ((wanted.queue ?? stored.queue) !== stored.queue || isSamePayload === false) throw error;
     const namesOf = (work: Work) => new Set(Object.keys(work.tasks ?? {}));
     if (wanted.queue !== undefined && !isDeepStrictEqual(namesOf(wanted), namesOf(stored))) throw error;
-    if (isSamePayload === undefined || hasEncodedTasks) assumeRepeat(error, wanted.queue);
+    if (isSamePayload === undefined || hasEncodedTasks) requireFanOut(error, wanted);
     // The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
     return hasEncodedTasks || !isEnvelope(payload) ? transport.json("GET", `/v1/jobs/${jobId}`) : send(withPayloadOf(wanted, stored));
   }
 }
 
-/** Throws if a create whose payload cannot be compared is for another queue or name. Otherwise warns, once for each queue. */
-function assumeRepeat(error: IdempotencyKeyReusedError, queue: string | undefined): void {
+/**
+ * Throws unless a create whose payload cannot be compared counts as a repeat.
+ *
+ * Only a fan-out's parent or child does. Its handler repeats every key after a crash, and could never finish if that were an error.
+ */
+function requireFanOut(error: IdempotencyKeyReusedError, wanted: Create): void {
   if (error.sameQueue === false || error.sameTask === false) throw error;
-  if (warnedQueues.has(queue) || warnedQueues.size >= WARNED_QUEUES_MAX) return;
-  warnedQueues.add(queue);
-  const problem = "reused an idempotency key, and counts as a repeat although its encoded payload could not be compared";
-  process.emitWarning(`a create for the queue ${queue} ${problem}; make sure that different jobs never share a key`, "WheelschedWarning");
+  if (wanted.parent || wanted.waitForChildren) return;
+  const reason = "the encoded payloads could not be compared, which needs the scope read and is impossible for a flow's tasks";
+  error.message += `; ${reason}, so this may be a repeat of ${error.jobId}`;
+  throw error;
 }
 
 /** Returns the newest job with the request's job key. The first request stored no payload, because it kept another job. */

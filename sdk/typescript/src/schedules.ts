@@ -10,7 +10,6 @@ import { withNameLabels } from "./job-names.js";
 import type { Job, JobTemplate } from "./job-types.js";
 import type { PageOptions } from "./jobs.js";
 import { mergeTemplate, withoutUndefined } from "./schedule-changes.js";
-import { showWarnings } from "./schedule-warnings.js";
 import { atVersion, segment, type Transport } from "./transport.js";
 
 const MERGE_TRIES_MAX = 5;
@@ -33,7 +32,7 @@ export class Schedules {
   /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
   async put(name: string, definition: ScheduleDefinition, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
     const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), withRunName(definition)));
-    return showWarnings(await this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) }));
+    return this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
   /** Changes the given fields. Omitted ones are kept, also within `jobTemplate`, its `retry` and `missedRuns`. `null` restores a default. */
@@ -60,7 +59,7 @@ export class Schedules {
 
   async #patch(name: string, changes: object, ifVersion: number | undefined): Promise<api.Schedule> {
     const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, changes));
-    return showWarnings(await this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(ifVersion) }));
+    return this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(ifVersion) });
   }
 
   async get(name: string): Promise<api.Schedule> {

@@ -221,7 +221,7 @@ test("bad arguments are rejected before anything is sent", async (t) => {
   assert.deepEqual(node.requests, []);
 });
 
-test("a value that JSON would turn into null is rejected by name, except in user data", async (t) => {
+test("a value that JSON would turn into null is rejected by name", async (t) => {
   const node = await fakeNode(t, accept);
   const client = clientOf(t, node.url);
   await assert.rejects(client.queues.put("q", { ratePerS: Number.NaN }), /ratePerS must be a finite number, not NaN/);
@@ -230,8 +230,6 @@ test("a value that JSON would turn into null is rejected by name, except in user
   await assert.rejects(client.jobs.create("q", 1, { tasks }), /tasks.payload.retry.maxBackoffS must be a finite number/);
   await assert.rejects(client.jobs.list({ limit: Number.NaN }), /limit must be a finite number/);
   assert.equal(node.requests.length, 0);
-  await client.jobs.create("q", [Number.NaN]);
-  assert.deepEqual(node.requests[0]?.body.payload, [null]);
 });
 
 test("a wait ends although the node hangs", { timeout: 60_000 }, async (t) => {

@@ -13,8 +13,7 @@ test("neither an error nor its client shows the token", async (t) => {
   }
 });
 
-test("without the scope read, a reused key is a repeat only for the same queue and name", async (t) => {
-  const warned = t.mock.method(process, "emitWarning", () => {});
+test("without the scope read, a reused key is a repeat only in a fan-out, for the same queue and name", async (t) => {
   const jobId = `job_${"a".repeat(32)}`;
   const { url } = await fakeNode(t, ({ method, body }) =>
     method === "GET"
@@ -22,8 +21,8 @@ test("without the scope read, a reused key is a repeat only for the same queue a
       : problem(422, "idempotency-key-reused", { job_id: jobId, same_queue: body.queue === "charges", same_task: !body.labels }),
   );
   const { jobs } = clientOf(t, url, { codec: { encode: (data) => data, decode: (data) => data } });
-  await assert.rejects(jobs.create("refunds", 1, { idempotencyKey: "k" }), { sameQueue: false });
+  await assert.rejects(jobs.create("refunds", 1, { idempotencyKey: "k", parent: jobId }), { sameQueue: false });
   await assert.rejects(jobs.create("charges", 1, { idempotencyKey: "k", name: "refund" }), { sameTask: false });
-  assert.equal((await jobs.create("charges", 1, { idempotencyKey: "k" })).jobId, jobId);
-  assert.equal(warned.mock.callCount(), 1);
+  await assert.rejects(jobs.create("charges", 1, { idempotencyKey: "k" }), { jobId, message: /could not be compared/ });
+  assert.equal((await jobs.create("charges", 1, { idempotencyKey: "k", parent: jobId })).jobId, jobId);
 });

@@ -200,17 +200,24 @@ def test_an_idempotency_key_accepts_the_same_request_and_rejects_any_other(node,
     assert create(None, CARD, idempotency_key="old").job_id == create(CODEC, CARD, idempotency_key="old").job_id
 
 
-def test_a_create_can_be_repeated_even_if_its_payload_cannot_be_compared(node, client, monkeypatch):
-    client.jobs.create("q", "other", job_key="k")
-    for key, options in {"flow": {"tasks": {"a": {"payload": CARD}}}, "kept": {"job_key": "k", "on_conflict": "keep"}, "plain": {}}.items():
+def test_a_create_whose_payload_cannot_be_compared_is_repeated_only_in_a_fan_out(node, client, monkeypatch):
+    def create_twice(key, **options):
         first, second = (client.jobs.create("q", CARD, idempotency_key=key, **options) for _ in range(2))
         assert (first.job_id, first.conflict) == (second.job_id, second.conflict)
+        return first
 
     async def forbidden(*_):
         raise Forbidden("this needs the scope read")
 
+    client.jobs.create("q", "other", job_key="k")
+    create_twice("kept", job_key="k", on_conflict="keep")
+    create_twice("plain")
+    with pytest.raises(IdempotencyKeyReused, match="could not be compared"):
+        create_twice("flow", tasks={"a": {"payload": CARD}})
     monkeypatch.setattr("wheelsched.client.codec_repeats._read", forbidden)
-    assert client.jobs.create("q", CARD, idempotency_key="plain").job_id == first.job_id
+    with pytest.raises(IdempotencyKeyReused, match="could not be compared"):
+        create_twice("plain")
+    create_twice("child", parent=create_twice("parent", wait_for_children=True).job_id)
 
 
 async def test_a_repeated_create_never_resends_a_payload_that_was_stored_as_plain_text():

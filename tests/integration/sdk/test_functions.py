@@ -115,8 +115,8 @@ async def test_a_pool_process_runs_functions_with_their_hooks_queues_and_retry_o
         ((), {}, "missing a required argument: 'invoice'"),
         ((1,), {"colour": 1}, "unexpected keyword argument 'colour'"),
         (("7",), {}, "argument 'invoice': Expected `int`, got `str`"),
-        ((1, [{"at": NOON}]), {}, "argument 'note': a datetime would arrive as plain JSON; annotate"),
-        ((1, {1: 2}), {}, "argument 'note': a dictionary's keys would arrive as strings"),
+        ((1, [{"at": NOON}]), {}, "argument 'note': a datetime would arrive as a str .*; declare its type"),
+        ((1, {1: 2}), {}, "argument 'note': an int would arrive as a str"),
     ],
 )
 def test_wrong_arguments_are_rejected_before_anything_is_sent(args, kwargs, problem):

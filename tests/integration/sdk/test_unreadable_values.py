@@ -17,7 +17,7 @@ from wheelsched.worker import ResultUnavailable
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
 
 
-async def test_a_producer_cannot_reuse_a_key_for_another_queue_or_task(tmp_path, caplog):
+async def test_a_producer_cannot_reuse_a_key_whose_payload_it_cannot_compare(tmp_path):
     (tmp_path / "token").write_text(ADMIN)
     settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "token")}}
     async with open_test_node(serve=True, settings=settings) as node, AsyncClient(node.url, token=ADMIN) as admin:
@@ -27,8 +27,9 @@ async def test_a_producer_cannot_reuse_a_key_for_another_queue_or_task(tmp_path,
             async with AsyncClient(node.url, token=made.token, codec=CODEC) as client:
                 return await client.jobs.create(queue, 7, labels={"task": task}, idempotency_key="order-7")
 
-        assert (await create("card-charges", "charge")).job_id == (await create("card-charges", "charge")).job_id
-        assert "could not be compared" in caplog.text
+        first = await create("card-charges", "charge")
+        with pytest.raises(IdempotencyKeyReused, match=f"could not be compared.*a repeat of {first.job_id}"):
+            await create("card-charges", "charge")
         for queue, task, restriction, expected in [
             ("refunds", "charge", {}, (False, True)),
             ("card-charges", "refund", {}, (True, False)),

@@ -140,6 +140,13 @@ async def test_the_wait_for_a_thread_counts_during_an_outage(refusing_url, clock
     assert all(isinstance(error, Unavailable) for error in errors) and clock.now_s < 30
 
 
+def test_a_job_that_needs_a_newer_format_is_not_waited_for():
+    deadline, error = EnqueueDeadline(OutageState(), 30), Unavailable("this needs format 8")
+    assert deadline.outlasts(error)
+    error.required_format = 8
+    assert not deadline.outlasts(error)
+
+
 def test_the_wait_for_a_connection_does_not_count_while_other_jobs_are_stored(clock):
     state, error = OutageState(), transport.PoolExhausted("no connection")
     waiting = EnqueueDeadline(state, 30)

@@ -16,6 +16,7 @@ from wheelsched.client.durations import Seconds
 from wheelsched.worker.attempt.current import CURRENT, current_job, local_claim, local_job
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.tasks.arguments import Arguments
+from wheelsched.worker.tasks.needs_loop import needs_loop
 from wheelsched.worker.tasks.task import Task
 from wheelsched.worker.tasks.task_options import check_names
 
@@ -91,6 +92,7 @@ class Function(Generic[A, R]):
         self.task._require_no_transaction("delay", "delay")
         return self.task._producer.call_blocking("delay_async", self.task._creating(self.new(*args, **kwargs)), blocking_method="delay")
 
+    @needs_loop("delay")
     async def delay_async(self, /, *args: A.args, **kwargs: A.kwargs) -> client.Job:
         """Enqueue a call with these `args` and `kwargs` from async code, and return its job."""
         return await self.task.create(self._payload(args, kwargs), **self._options)

@@ -55,6 +55,7 @@ class Registration:
         if max_concurrency_per_key is not None and (type(max_concurrency_per_key) is not int or max_concurrency_per_key < 1):
             raise ValueError(f"task {title!r}: max_concurrency_per_key must be an integer of at least 1, not {max_concurrency_per_key!r}")
         options = checked_task_options(title, options)
+        _check_limits_have_times(title, queue, options)
         if name is not None:
             options["labels"] = {**(options.get("labels") or {}), NAME_LABEL: name}
         job_options = {option: value for option, value in options.items() if option in WorkOptions.__annotations__}
@@ -91,6 +92,16 @@ class Registration:
             check_task(task)
         fields.update(schedule=None, reserved_slots=0)
         return [task, *(Task(queue, function, **fields) for queue in self._other_queues)]
+
+
+def _check_limits_have_times(title: str, queue: str, options: Mapping[str, Any]) -> None:
+    """Raise ValueError for an option that seems to limit all of a task's jobs, although it applies only to the runs of a schedule."""
+    if options.get("cron") is not None or options.get("every_s") is not None:
+        return
+    for name in ("max_concurrency", "overlap"):
+        if options.get(name) not in (None, "allow"):
+            remedy = f"to limit all jobs, run: wheelsched queues set {queue} --max-concurrency N"
+            raise ValueError(f"task {title!r}: {name} limits only the runs of a schedule, so it needs cron or every_s; {remedy}")
 
 
 def read_handler_types(title: str, handler: Any, local_names: Mapping[str, Any]) -> HandlerTypes:

@@ -21,7 +21,6 @@ from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
 from wheelsched.client.codec import fields_of
 from wheelsched.client.codec_repeats import is_same_json
 from wheelsched.client.encoding import encode_json, encode_object
-from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.envelopes import MARK
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
@@ -96,12 +95,6 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
     """
     served = list(tasks)
     tasks = members_of(served)
-    for task in tasks:
-        if (schedule := task.schedule) and schedule.max_concurrency is not None and schedule.cron is None and schedule.every_s is None:
-            remedy = (
-                f"it limits only the runs of a schedule; to limit all jobs, run: wheelsched queues set {task.queue} --max-concurrency N"
-            )
-            log.warning("max_concurrency_without_schedule", task=task._title, remedy=remedy)
     if not policy.store:
         return
     declared = _declared(tasks, policy.app_name)
@@ -200,8 +193,6 @@ async def _store(
             failed.append((schedule, before))
         elif not (keep_edits and before is not None and _has_definition(before, schedule) and _has_payloads(client, before, schedule)):
             needed.append((schedule, before))
-        else:
-            log_warnings(before.name, before.warnings)
     results = await client.schedules.put_many([schedule for schedule, _ in needed], return_errors=True)
     for (schedule, before), result in zip(needed, results, strict=True):
         if isinstance(result, WheelschedError):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.codec import unseal_or_keep
-from wheelsched.client.codec_repeats import assume_repeat
+from wheelsched.client.codec_repeats import continues_fan_out
 from wheelsched.client.encoding import decode_json
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.attempt.hooks import GetLoop, Hooks
@@ -69,7 +69,7 @@ class StoredJobs:
         except NotFound:
             return None
         except Forbidden:
-            if not assume_repeat(error, new.queue):
+            if not continues_fan_out(error, is_in_fan_out=bool(new.parent or new.wait_for_children)):
                 return None
             return Job(job_id=job_id, queue=new.queue, status="SCHEDULED", fire_at=datetime.now(UTC), parent=new.parent)
         if (job.queue, job.labels.get(NAME_LABEL)) != (new.queue, (new.labels or {}).get(NAME_LABEL)):
@@ -78,7 +78,7 @@ class StoredJobs:
         if bytes(job.payload_raw) == payload and not new.tasks:  # The requests differ in an option.
             return None
         if bytes(job.payload_raw) == b"null" and (await client.queues.get(job.queue)).settings.private:
-            return job if assume_repeat(error, new.queue) else None
+            return job if continues_fan_out(error, is_in_fan_out=bool(new.parent or new.wait_for_children)) else None
         is_blocking = isinstance(client._transport, BlockingTransport)
         stored, wanted = [
             self.payload_blocking(each, raw) if is_blocking else await self._payload(each, raw)

@@ -28,6 +28,7 @@ from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
 from wheelsched.worker.payloads.stored_details import with_details
 from wheelsched.worker.tasks.arguments import FunctionTypes
+from wheelsched.worker.tasks.needs_loop import needs_loop
 from wheelsched.worker.tasks.signature import HandlerTypes
 from wheelsched.worker.tasks.stray_jobs import (
     DJANGO_LABEL,
@@ -302,6 +303,7 @@ class Task(Generic[R, P]):
         assert self._types.payload is not None
         return f"task {self._title!r}: the payload is not a valid {self._types.payload.name}: {error}"[:_MESSAGE_LENGTH_MAX]
 
+    @needs_loop("create_blocking")
     async def create(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
         """Enqueue a job for this task with the given `payload`, like `client.jobs.create`.
 
@@ -364,6 +366,7 @@ class Task(Generic[R, P]):
             jobs = [job for job in jobs if job.labels.get(NAME_LABEL) == self.name]
         return sorted(jobs, key=lambda job: job.fire_at)
 
+    @needs_loop("cancel_blocking")
     async def cancel(self, *, job_key: str) -> int:
         """Cancel this task's unfinished jobs that have the given `job_key`, and return how many there were, which may be 0.
 

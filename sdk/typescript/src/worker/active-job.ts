@@ -6,7 +6,6 @@ import { NAME_LABEL } from "../job-names.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import type { JobFilter } from "../jobs.js";
 import { stringify } from "../json.js";
-import { warnOnce } from "../warnings.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
@@ -146,7 +145,9 @@ export function byName<Payload = AnyPayloads[string]>(
   const named = new Map(Object.entries(handlers));
   const isDeliberatelyEmpty = unnamed !== undefined && (handlers.constructor?.name ?? "Object") === "Object";
   if (!isDeliberatelyEmpty && ![...named.values()].some((handler) => typeof handler === "function")) {
-    warnOnce("byName was given no handlers; it does not see the methods of a class, so write { send: (job) => mailer.send(job) }");
+    throw new TypeError(
+      "byName was given no handlers; it does not see the methods of a class, so write { send: (job) => mailer.send(job) }",
+    );
   }
   const refusals = new Refusals();
   return (job, signal) => {
