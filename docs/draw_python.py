@@ -98,7 +98,11 @@ def members(cls: Any) -> Iterator[tuple[str, Any]]:
     """Yield the public methods and properties in the order of the source."""
     if inspect.isclass(cls) and cls.__name__ != "Client":  # whose methods are those of AsyncClient
         functions = {name: getattr(value, "fget", value) for name, value in vars(cls).items()}
-        names = [name for name, each in functions.items() if inspect.isfunction(each) and not name.startswith("_") and name not in OMITTED]
+        names = [
+            name
+            for name, each in functions.items()
+            if inspect.isfunction(inspect.unwrap(each)) and not name.startswith("_") and name not in OMITTED
+        ]
         for name in sorted(names, key=lambda name: functions[name].__code__.co_firstlineno):
             yield name, vars(cls)[name]
 

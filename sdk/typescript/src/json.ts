@@ -58,7 +58,7 @@ function findLoss(given: unknown): { what: string; path: string } | undefined {
 }
 
 /** Returns whether an object keeps its content outside its properties. This also recognises objects from another realm, as under Jest. */
-function hasHiddenContent(value: object): boolean {
+export function hasHiddenContent(value: object): boolean {
   const isCollection = Symbol.iterator in value || Symbol.asyncIterator in value || types.isWeakMap(value) || types.isWeakSet(value);
   if (isCollection) return types.isTypedArray(value) || Object.keys(value).length === 0 || types.isMap(value) || types.isSet(value);
   return HIDDEN_CONTENT.test(Object.prototype.toString.call(value));

@@ -99,6 +99,13 @@ async def test_details_outlast_a_hook_that_adds_to_the_payload():
     assert (await received(app, task.new(RENAME))).model_fields_set == {"name"}
 
 
+async def test_the_undeclared_parts_of_a_steps_result_are_still_plain_json():
+    async def handler(job):
+        return await job.step("look up", lambda: {7: Decimal("1.10"), "at": SATURDAY.date()}, dict)
+
+    assert (await perform(handler)).result == {"7": "1.10", "at": "2027-03-27"}
+
+
 def test_eager_mode_keeps_the_details():
     app, seen = App(eager=True), []
 

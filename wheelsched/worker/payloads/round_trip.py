@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Collection, Hashable, Mapping
 from datetime import datetime, time
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from wheelsched.client.values import is_model
@@ -33,36 +33,50 @@ _RESTORED_FROM: Final[Mapping[type, tuple[type, ...]]] = {
 }
 
 
-def compare(sent: Any, received: Any, members: list[Any], path: str = "$", *, is_converted: bool = False) -> Details:
+class Rules(NamedTuple):
+    """Which differences are tolerated.
+
+    Attributes:
+        is_converted: The value is part of a dictionary from which a record was made, and whose validators are free to change it.
+        is_result: The value is a result. Its work is done, so it need only be equal, and it is plain JSON where no type is declared.
+    """
+
+    is_converted: bool = False
+    is_result: bool = False
+
+
+_STRICT: Final = Rules()
+
+
+def compare(sent: Any, received: Any, members: list[Any], path: str = "$", rules: Rules = _STRICT) -> Details:
     """Return what `received` lacks of `sent`, whose type is one of `members`. Raise ValueError if that cannot be restored.
 
-    The message does not repeat a value. With `is_converted`, `sent` is part of a dictionary from which a record was made, and which its
-    validators are free to change.
+    The message does not repeat a value.
     """
-    if type(sent) is type(received) and _is_identical(sent, received):
+    if (type(sent) is type(received) and _is_identical(sent, received)) or (rules.is_result and _is_equal(sent, received)):
         return {}
     kind, other = class_of(type(sent)), class_of(type(received))
-    details = {} if kind is other else _compare_types(sent, received, members, path, is_converted)
+    details = {} if kind is other else _compare_types(sent, received, members, path, rules)
     if is_record(other):
-        return _compare_records(sent, received, path) if kind is other else _compare_converted(sent, received, path)
+        return (_compare_records if kind is other else _compare_converted)(sent, received, path, rules)
     if is_record(kind) and isinstance(received, Mapping):
         fields = {name: getattr(sent, name, None) for name in field_members(kind) if name in received}
-        return _compare_mappings(fields, received, members, path, is_converted=True)
+        return _compare_mappings(fields, received, members, path, rules._replace(is_converted=True))
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
-        return _compare_mappings(sent, received, members, path, is_converted=is_converted)
+        return _compare_mappings(sent, received, members, path, rules)
     if isinstance(sent, _SEQUENCES + _SETS) and isinstance(received, _SETS):
-        return details | _compare_sets(sent, received, members, path, is_converted)
+        return details | _compare_sets(sent, received, members, path, rules)
     if isinstance(sent, _SEQUENCES + _SETS) and isinstance(received, _SEQUENCES) and len(sent) == len(received):
         if kind is deque and other is deque and getattr(sent, "maxlen", None) != getattr(received, "maxlen", None):
             details["maxlen"] = getattr(sent, "maxlen", None)
         items = [
-            compare(item, arrived, item_members(members, index), f"{path}[{index}]", is_converted=is_converted)
+            compare(item, arrived, item_members(members, index), f"{path}[{index}]", rules)
             for index, (item, arrived) in enumerate(zip(sent, received, strict=True))
         ]
         return details | for_items("items", items)
     if isinstance(sent, datetime | time) and isinstance(sent, other):
-        return _compare_times(sent, received, path, is_converted)
-    if kind is other and not is_converted and _is_different(sent, received):
+        return _compare_times(sent, received, path, rules)
+    if kind is other and not rules.is_converted and _is_different(sent, received):
         raise ValueError(f"{_named(kind)} would change on its way through JSON{_at(path)}")
     return details
 
@@ -80,7 +94,7 @@ def _is_identical(sent: Any, received: Any) -> bool:
         return False
 
 
-def _compare_types(sent: Any, received: Any, members: list[Any], path: str, is_converted: bool) -> Details:
+def _compare_types(sent: Any, received: Any, members: list[Any], path: str, rules: Rules) -> Details:
     """Check a value that arrives as another type."""
     kind, other = class_of(type(sent)), class_of(type(received))
     classes = [cls for cls in map(class_of, members) if isinstance(cls, type) and cls is not object]
@@ -90,8 +104,10 @@ def _compare_types(sent: Any, received: Any, members: list[Any], path: str, is_c
         return {"type": kind.__name__}
     change = f"{_named(kind)} would arrive as {_named(other)}{_at(path)}"
     if other in _JSON and not is_other_declared and not (kind is int and other is float):
+        if rules.is_result:
+            return {}
         raise ValueError(f"{change}; declare its type in the annotation, or convert it to plain JSON first")
-    if is_converted:
+    if rules.is_converted:
         return {}
     if kind in classes or received is None or (kind is int and other is float and sent != received):
         raise ValueError(change + ("; add a field that tells them apart, such as a Literal tag" if is_record(kind) else ""))
@@ -100,8 +116,8 @@ def _compare_types(sent: Any, received: Any, members: list[Any], path: str, is_c
     return {}
 
 
-def _compare_records(sent: Any, received: Any, path: str) -> Details:
-    kind = type(received)
+def _compare_records(sent: Any, received: Any, path: str, rules: Rules) -> Details:
+    kind, rules = type(received), rules._replace(is_converted=False) if rules.is_converted else rules
     members = field_members(kind)
     details: Details = {}
     if is_model(kind):
@@ -113,10 +129,10 @@ def _compare_records(sent: Any, received: Any, path: str) -> Details:
         item, arrived = field_of(sent, name), field_of(received, name)
         if type(item) in _SIMPLE and type(item) is type(arrived) and item == arrived:
             continue
-        if found := compare(item, arrived, declared, f"{path}.{name}"):
+        if found := compare(item, arrived, declared, f"{path}.{name}", rules):
             details[f".{name}"] = found
-    if (name := _lost_attribute(sent, received)) is not None:
-        raise ValueError(f"the attribute {name} of {_named(kind)} would be lost{_at(path)}; make it a field, or pass a copy without it")
+    if not rules.is_result and (lost := _lost_attribute(sent, received)) is not None:
+        raise ValueError(f"the attribute {lost} of {_named(kind)} would be lost{_at(path)}; make it a field, or pass a copy without it")
     return details
 
 
@@ -133,20 +149,18 @@ def _lost_attribute(sent: Any, received: Any) -> str | None:
     return None
 
 
-def _compare_converted(sent: Any, received: Any, path: str) -> Details:
+def _compare_converted(sent: Any, received: Any, path: str, rules: Rules) -> Details:
     """Compare the dictionary that was given for a record."""
     fields = field_members(type(received)) if isinstance(sent, Mapping) else {}
     found = {
-        f".{name}": compare(sent[name], field_of(received, name), members, f"{path}.{name}", is_converted=True)
+        f".{name}": compare(sent[name], field_of(received, name), members, f"{path}.{name}", rules._replace(is_converted=True))
         for name, members in fields.items()
         if name in sent
     }
     return {name: details for name, details in found.items() if details}
 
 
-def _compare_mappings(
-    sent: Mapping[Any, Any], received: Mapping[Any, Any], members: list[Any], path: str, *, is_converted: bool
-) -> Details:
+def _compare_mappings(sent: Mapping[Any, Any], received: Mapping[Any, Any], members: list[Any], path: str, rules: Rules) -> Details:
     arrived_keys, declared_keys = [*received], key_members(members)
     positions = {key: position for position, key in enumerate(arrived_keys)}
     keys: list[Details] = [{}] * len(received)
@@ -154,39 +168,40 @@ def _compare_mappings(
     for index, (key, value) in enumerate(sent.items()):
         # A key may have been converted, as a string is to a UUID. It then keeps its position.
         if (position := positions.get(key, index if len(sent) == len(received) else None)) is None:
-            if is_converted:
+            if rules.is_converted or rules.is_result:
                 continue
             raise ValueError(f"a key of a dictionary would be lost{_at(path)}")
         arrived = arrived_keys[position]
-        keys[position] = compare(key, arrived, declared_keys, f"{path}[key]", is_converted=is_converted)
-        values[position] = compare(value, received[arrived], value_members(members, key), f"{path}[...]", is_converted=is_converted)
+        keys[position] = compare(key, arrived, declared_keys, f"{path}[key]", rules)
+        values[position] = compare(value, received[arrived], value_members(members, key), f"{path}[...]", rules)
         order.append(position)
-    is_reordered = not is_converted and len(order) == len(received) and order != sorted(order)
+    is_reordered = not rules.is_converted and len(order) == len(received) and order != sorted(order)
     return for_items("keys", keys) | for_items("values", values) | ({"order": order} if is_reordered else {})
 
 
-def _compare_sets(sent: Collection[Any], received: Collection[Any], members: list[Any], path: str, is_converted: bool) -> Details:
+def _compare_sets(sent: Collection[Any], received: Collection[Any], members: list[Any], path: str, rules: Rules) -> Details:
     """Compare the items of a set. They have no position by which to find their details, so all must have the same."""
     arrived, members = {item: item for item in received}, item_members(members, 0)
     found, declared = [], [*map(class_of, members)]
+    is_untyped = not declared or Any in declared
     for item in sent:
         if isinstance(item, Hashable) and item in arrived:
-            found.append(compare(item, arrived[item], members, f"{path}[...]", is_converted=is_converted))
-        elif not declared or Any in declared or (class_of(type(item)) in declared and not is_converted):
+            found.append(compare(item, arrived[item], members, f"{path}[...]", rules))
+        elif (not rules.is_result) if is_untyped else (class_of(type(item)) in declared and not rules.is_converted):
             raise ValueError(f"an item of a set would change on its way through JSON{_at(path)}")
     if any(details != found[0] for details in found):
         raise ValueError(f"the items of a set differ in their time zones or in which fields are set{_at(path)}; use a list")
     return for_items("items", found)
 
 
-def _compare_times(sent: datetime | time, received: Any, path: str, is_converted: bool) -> Details:
+def _compare_times(sent: datetime | time, received: Any, path: str, rules: Rules) -> Details:
     """Compare a `datetime` or a `time`, of whose zone JSON keeps only the offset."""
     if sent.replace(tzinfo=None) != received.replace(tzinfo=None) or sent.utcoffset() != received.utcoffset():
-        if is_converted:
+        if rules.is_converted:
             return {}
         raise ValueError(f"{_named(type(sent))} would change on its way through JSON{_at(path)}")
     details: Details = {"fold": 1} if sent.fold else {}
-    if (zone := sent.tzinfo) is None:
+    if (zone := sent.tzinfo) is None or rules.is_result:
         return details
     if isinstance(zone, ZoneInfo) and zone.key is not None:
         return details | {"zone": zone.key}

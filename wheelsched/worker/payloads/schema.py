@@ -15,7 +15,7 @@ from wheelsched.client.values import codec_for, is_model, to_plain
 from wheelsched.worker.payloads.aliases import has_one_way_aliases, with_readable_names
 from wheelsched.worker.payloads.annotations import class_of, is_record, members_of
 from wheelsched.worker.payloads.details import Details, restore
-from wheelsched.worker.payloads.round_trip import compare
+from wheelsched.worker.payloads.round_trip import Rules, compare
 from wheelsched.worker.payloads.stored_details import DETAILS_NAME, split_details
 
 _FIELD_ERRORS_MAX: Final = 5
@@ -85,7 +85,7 @@ class Schema:
     def _restore(self, value: Any, details: Details) -> Any:
         return restore(value, details)
 
-    def prepare(self, value: Any) -> tuple[Any, Details | None]:
+    def prepare(self, value: Any, *, is_result: bool = False) -> tuple[Any, Details | None]:
         """Return `value` in a form that the client can encode, and what `decode` will lack of it. Raise if anything else would change."""
         if (type(value) is self.kind or self.kind is Any) and is_simple(value):
             return value, None
@@ -99,7 +99,9 @@ class Schema:
         except TypeError:
             raw = encode_json(prepared := to_plain(value))  # sets and nested bytes, which the type converts back
         received = self.decode(raw)
-        return prepared, compare(value, received, self._members) if self._is_nested or not is_bytes else None
+        return prepared, compare(
+            value, received, self._members, "$", Rules(is_result=is_result)
+        ) if self._is_nested or not is_bytes else None
 
 
 def is_simple(value: Any) -> bool:

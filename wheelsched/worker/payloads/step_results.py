@@ -70,7 +70,7 @@ def _encode_typed(result: Any, schema: Schema) -> SavedStep:
     raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) else result)
     if not find_masks(result, raw):  # A secret's own class can raise when it is used, which leaves the rest of the result usable.
         try:
-            schema.prepare(result)
+            schema.prepare(result, is_result=True)
         except Exception:
             return SavedStep(raw, {"type": schema.name})
     return SavedStep(raw)

@@ -67,10 +67,10 @@ class ArgumentsSchema(Schema):
                 raise _mismatch(name, error) from None
         return call
 
-    def prepare(self, value: Any) -> tuple[Any, Details | None]:
+    def prepare(self, value: Any, *, is_result: bool = False) -> tuple[Any, Details | None]:
         """Prepare each argument. The details have those of each argument under its position or keyword."""
         if not isinstance(value, Mapping) or not value.keys() <= {"task", "args", "kwargs"}:
-            return super().prepare(value)
+            return super().prepare(value, is_result=is_result)
         args, kwargs = [*(value.get("args") or ())], {**(value.get("kwargs") or {})}
         details: Details = {}
         for name, place in self._receivers_of(len(args), tuple(kwargs)):

@@ -4,7 +4,7 @@
  */
 
 import { inspect, types } from "node:util";
-import { parse, stringify } from "../json.js";
+import { hasHiddenContent, parse, stringify } from "../json.js";
 
 type Path = (string | number)[];
 type Container = Record<string | number, unknown>;
@@ -52,9 +52,7 @@ function keptPart(given: unknown, path: Path, enclosing: Set<unknown>, lost: Pat
 function losesContent(value: unknown): boolean {
   if (typeof value === "number") return !Number.isFinite(value);
   if (typeof value !== "object" || value === null) return typeof value === "symbol";
-  if (standIns.has(value)) return true;
-  const isCollection = Symbol.iterator in value && !Array.isArray(value) && Object.keys(value).length === 0; // such as a `Set`
-  return isCollection || types.isNativeError(value) || types.isRegExp(value) || types.isPromise(value) || types.isAnyArrayBuffer(value);
+  return standIns.has(value) || (!Array.isArray(value) && hasHiddenContent(value));
 }
 
 /** Returns a saved result, in which each lost part throws when it is used. It changes `value`. */
