@@ -16,7 +16,7 @@ _LISTS = {
     ProblemList.CHECK: "check",
 }
 _REPORTS = {CheckReports.AT_ONCE: "at once", CheckReports.IF_IT_LASTS: "if it lasts", CheckReports.NEVER: "never"}
-_BUSY = {"always": ", without `--overdue`", "if jobs are running": "; with `--overdue`, only if no job is running", "never": ""}
+_BUSY = {"always": ", only with `--overdue 0`", "if jobs are running": "; only if no job is running, or with `--overdue 0`", "never": ""}
 _WITNESSES = {
     ProblemWitness.LEADERS: "All leaders have responded.",
     ProblemWitness.LOADED_LEADERS: "All leaders have responded, and have loaded the queue.",

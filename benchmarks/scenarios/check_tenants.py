@@ -1,6 +1,6 @@
 """A check of many tenants: `python -m benchmarks.scenarios.check_tenants [--tenants 100 1000] [--check]`.
 
-`check --all-tenants` runs with and without `--overdue`, three times: while the tenants have no queues, once each has three empty ones, and
+`check --all-tenants` runs with and without its rule `--overdue`, three times: while the tenants have no queues, once each has three empty ones, and
 once one of those has a job that is not overdue yet. The node counts the requests, and the time is that of the whole command.
 """
 
@@ -61,7 +61,7 @@ def measure(folder: Path, tenant_count: int) -> Iterator[Figure]:
         for stage, requests in STAGES.items():
             run_loop(send_for_each(url, tenant_count, requests))
             counts = []
-            for way, options in (("without", ()), ("with", ("--overdue", "1h"))):
+            for way, options in (("without", ("--overdue", "0")), ("with", ("--overdue", "1h"))):
                 before = count_requests(url)
                 elapsed_s = time_check(url, 0, "--all-tenants", *_IGNORED, *options)
                 counts.append(count_requests(url) - before)

@@ -140,13 +140,13 @@ def test_each_kind_of_trouble_reaches_mail_and_chat_in_the_next_check(open_site,
         "schedule hung in queue acme/slow never ran, because an earlier run",
         "Problem no-worker in queue acme/idle",
     ]
-    assert site.check("--confirm", 0.1) == 1
+    assert site.check("--confirm", 0.1, "--overdue", 0) == 1  # so that the hung run need not take an hour
     site.expect(*of_queues, "Problem backup-behind", "Problem certificate-expires")
 
     queues = ["shop", "tasks", "hooks", "slow", "idle"]
     for token, names in (("named", queues), ("unnamed", [])):
         (tmp_path / token).write_text(client.tokens.create(token, scopes=["read"], queues=queues).token)
-        assert site.check(*names, "--confirm", 0, token=token) == 1
+        assert site.check(*names, "--confirm", 0, "--overdue", 0, token=token) == 1
         site.expect(*of_queues)
 
     client.schedules.delete("hung")

@@ -98,7 +98,7 @@ _ROWS: Final = (
     ),
     ProblemKind(
         "token-expires", CHECK, AT_ONCE, LEADERS,
-        "With `--overdue`, the check's own token, issued for 28 days or more, expires within a week.",
+        "The check's own token, issued for 28 days or more, expires within a week.",
         "docs/security.md#rotate-or-revoke-a-token",
     ),
     ProblemKind(

@@ -37,9 +37,9 @@ class Site:
         return {(group["work"], group["kind"]): group["count"] for group in json.loads(out)["failures"]}
 
     async def news(self, *options):
-        """Run a check with a state and `--overdue`. Return its items, such as "overdue shop", "3 dead shop" or "cleared late shop"."""
+        """Run a check with a state. Return its items, such as "overdue shop", "3 dead shop" or "cleared late shop"."""
         await self._wait_for_sink(lag_s_max=HOUR_S - 1)
-        self.code, self.out, err = await self.run("--json", "--state", self.state, "--confirm", 0, "--overdue", "1h", *options)
+        self.code, self.out, err = await self.run("--json", "--state", self.state, "--confirm", 0, *options)
         assert not err
         report = json.loads(self.out)
         items = [f"{each['code']} {each['queue'] or each['subject']}" for each in report["problems"]]

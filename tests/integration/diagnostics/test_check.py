@@ -1,6 +1,7 @@
 """`wheelsched check` against a node on a virtual clock, from a job's failure to the message in an inbox."""
 
 import asyncio
+import json
 import re
 import sys
 
@@ -47,7 +48,7 @@ async def test_a_healthy_day_sends_nothing(site, interval_min):
         await site.finish("retryable_failure", retry_after_s=1)
         await site.node.advance(s=20)
         await site.finish("succeeded")
-        assert (await site.check(), site.out, site.err) == (0, "", "")
+        assert (await site.check("--overdue", "4h"), site.out, site.err) == (0, "", "")  # longer than the queue's pause
     skipped = (await site.client.schedules.get("sync")).skipped
     assert skipped["overlap"] and skipped["paused"] and site.mail.messages == site.chat.messages == []
 
@@ -139,17 +140,17 @@ async def test_every_missed_occurrence_counts_once_and_those_of_a_pause_do_not(s
     assert await site.counts("--since", "1d") == {("schedule sync", "skipped"): 188}
 
 
-async def test_skips_for_overlap_count_only_after_an_hour_without_a_success(site):
+async def test_with_overdue_off_skips_for_overlap_count_only_after_an_hour_without_a_success(site):
     await site.schedule(overlap="forbid")
     await site.node.advance(s=60)
     await site.finish("succeeded")
     await site.node.advance(s=60)
     (hung,) = await site.client.claim("shop", lease_s=HOUR_S)
     await site.node.advance(s=50 * 60)
-    assert await site.check() == 0
+    assert await site.check("--overdue", 0) == 0
     await site.client.heartbeat(hung.lease_token)
     await site.node.advance(s=15 * 60)
-    assert await site.check() == 1
+    assert await site.check("--overdue", 0) == 1
     assert "15 jobs of schedule sync in queue shop never ran, because an earlier" in site.mail.text and hung.job_id in site.mail.text
 
 
@@ -327,6 +328,19 @@ async def test_a_webhook_gets_thirty_seconds_to_respond_unless_its_url_says_othe
     monkeypatch.setattr(HTTPAdapter, "send", send)
     site.urls.write_text(f"json://{site.chat.address}/{query}")
     assert (await site.check("--test"), timeouts) == (0, [timeout_s])
+
+
+async def test_a_message_has_the_type_success_only_when_no_problem_remains(site):
+    for queue in ("mail", "shop"):
+        await site.enqueue(queue)
+    await site.node.advance(s=600)
+    with http_server("127.0.0.1", lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n") as pager:
+        site.urls.write_text(pager.url.replace("http", "json"))
+        await site.check()
+        for queue in ("mail", "shop"):
+            await site.drain(queue)
+            await site.check()
+    assert [json.loads(request.body)["type"] for request in pager.received] == ["failure", "failure", "success"]
 
 
 @pytest.mark.parametrize("scheme", ["json", "mmost"])

@@ -42,7 +42,7 @@ async def test_a_full_quota_is_reported_and_then_cleared(site, owner, monkeypatc
         await owner.jobs.create("mail")
     assert [item.split()[0] for item in await site.news()] == ["at-quota"] and site.code == 1
     assert f"({limit}); new jobs are rejected" in site.out
-    assert (await site.run())[0] == (await site.run("--overdue", "1h", "--ignore", "at-quota"))[0] == 0
+    assert (await site.run("--overdue", 0))[0] == (await site.run("--ignore", "at-quota"))[0] == 0
 
     await owner.jobs.change_many("cancel", queue="mail")
     await owner.request("POST", "/v1/jobs:discard", {"filter": {"queue": "mail"}, "finished": True})
@@ -64,7 +64,7 @@ async def test_the_check_warns_a_week_before_its_token_expires(site, owner, monk
     await site.node.advance(s=1)
     assert [item.split()[0] for item in await site.news()] == ["token-expires"] and site.code == 1
     assert "check expires at 2026-01-31T00:00:30Z" in site.out
-    assert (await site.run())[0] == (await site.run("--overdue", "1h", "--ignore", "token-expires"))[0] == 0
+    assert (await site.run("--overdue", 0))[0] == (await site.run("--ignore", "token-expires"))[0] == 0
     monkeypatch.setenv("WHEELSCHED_TOKEN", (await owner.tokens.rotate(token.token_id)).token)
     assert [item.split()[:2] for item in await site.news()] == [["cleared", "token-expires"]]
 

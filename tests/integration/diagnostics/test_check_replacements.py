@@ -51,4 +51,4 @@ async def test_a_job_that_workers_keep_releasing_is_late_but_not_overdue(site):
         (job,) = await site.start("shop")
         await site.post(f"/v1/attempts/{job.lease_token}:release")
     assert await site.news() == []
-    assert "Problem late in queue shop" in (await site.run())[1]
+    assert "Problem late in queue shop" in (await site.run("--overdue", 0))[1]

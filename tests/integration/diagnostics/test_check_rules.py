@@ -23,15 +23,15 @@ async def test_work_is_overdue_after_the_longer_of_the_option_and_late_after_s(s
     assert (await site.news(), site.code) == ([], 0)
     await site.node.advance(s=1)
     assert (await site.news(), site.code) == (["overdue shop"], 1) and "queue-paused" in site.out
-    assert await site.run() == (0, "", "")  # Without the option, a pause is never a problem.
+    assert await site.run("--overdue", 0) == (0, "", "")  # With the rule off, a pause is never a problem.
 
 
-async def test_busy_workers_are_a_problem_only_without_the_option_and_are_called_busy(site):
+async def test_busy_workers_are_a_problem_only_with_the_rule_off_and_are_called_busy(site):
     await site.enqueue("shop", 2)
     await site.start("shop")
     await site.node.advance(s=120)
     assert await site.news() == []
-    code, out, _ = await site.run()
+    code, out, _ = await site.run("--overdue", 0)
     (waiting,) = await site.client.jobs.list(status="QUEUED")
     why = await site.client.request("GET", f"/v1/jobs/{waiting.job_id}/waiting")
     assert code == 1 and all("may all be busy, with 1 running" in text for text in (out, why.decode()))
@@ -113,7 +113,7 @@ async def test_the_option_costs_no_request_for_an_empty_queue(site, monkeypatch)
     await site.drain("shop")
     paths = []
     monkeypatch.setattr(TenantApi, "get", get)
-    await site.run()
+    await site.run("--overdue", 0)
     without, paths = paths, []
     await site.run("--overdue", "1h")
     assert sorted(paths) == sorted([*without, "/v1/sinks", "/v1/tenants/default"])

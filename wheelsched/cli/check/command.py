@@ -39,8 +39,9 @@ _TEST_NOTICE: Final = OutgoingNotice("wheelsched: test message", "wheelsched che
     "--overdue",
     "overdue_s",
     type=DURATION,
-    default="0",
-    help="Report any work that has waited or failed for this long, such as 1h, and no queue that is only busy.  [default: 0, which is off]",
+    default="1h",
+    show_default=True,
+    help="Report any work that has waited or failed for this long. With 0, report busy queues instead, as soon as they are late.",
 )
 @click.option("--state", "state_path", type=_FILE, help="Remember in this file what was reported, and report only what is new.")
 @click.option("--repeat", "repeat_s", type=DURATION, default="6h", show_default=True, help="With --state, when to report something again.")
@@ -72,8 +73,8 @@ def check(
 
     \b
     Example:
-      wheelsched check --overdue 1h --since 12h
-      wheelsched check shop --overdue 1h --state check.json --notify-file urls
+      wheelsched check --since 12h
+      wheelsched check shop --state check.json --notify-file urls
       wheelsched check --notify-file urls --test
     """
     if all_tenants and queues:
@@ -159,7 +160,7 @@ def _deliver(
         if news:
             report = report_of(news)
             body = report.message(destination.body_bytes_max(report.title))
-            notices[destination] = OutgoingNotice(report.title, body, "success" if report.is_good_news else "failure")
+            notices[destination] = OutgoingNotice(report.title, body, "success" if news.is_all_clear else "failure")
     failed = {names[destination] for destination in notices.keys() - send_all(notices)}
     news, ledgers[_STDOUT] = take_news(state.ledgers[_STDOUT], found, repeat_ms)
     report = report_of(news)

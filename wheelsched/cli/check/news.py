@@ -65,6 +65,7 @@ class CheckNews(msgspec.Struct, frozen=True):
     problems: dict[ProblemKey, str]
     cleared: list[ProblemKey]
     undelivered: frozenset[ProblemKey] = frozenset()  # the problems of which the destination has never heard
+    is_all_clear: bool = False  # It only clears problems, and none remains. A pager may close its incident on such a message.
 
     def __bool__(self) -> bool:
         return bool(self.failures or self.problems or self.cleared)
@@ -127,7 +128,8 @@ def take_news(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tup
     cleared = {key for key in absent if key.source == "risks" or key.code not in warned} - found.undecided
     remaining = {key: at_ms for key, at_ms in ledger.problems if key not in cleared}
     undelivered = frozenset(key for key, at_ms in ledger.problems if at_ms is None)
-    return CheckNews(failures, problems | lost, sorted(cleared), undelivered), replace(
+    is_all_clear = not (failures or lost or found.problems or found.undecided & remaining.keys())
+    return CheckNews(failures, problems | lost, sorted(cleared), undelivered, is_all_clear), replace(
         ledger,
         unsent=[(key, tally) for key, tally in ledger.unsent if key in recent],
         groups=list((recent | dict.fromkeys(failures, found.now_ms)).items()),

@@ -54,7 +54,7 @@ class CheckSelection:
     all_tenants: bool
     ignored: frozenset[str]
     since_ms: int
-    overdue_ms: int = 0  # 0 without --overdue
+    overdue_ms: int = 0  # 0 turns the rule off
 
 
 def read_findings(remote: NodeConnection, selection: CheckSelection, state: CheckState, confirm_s: float) -> CheckFindings:

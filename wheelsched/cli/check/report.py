@@ -23,7 +23,6 @@ class CheckReport:
 
     def __init__(self, news: CheckNews, details: Mapping[FailureKey, FailureDetails], secrets: Sequence[str]) -> None:
         self._secrets = secrets
-        self.is_good_news = not (news.failures or news.problems)
         self.document = {
             "problems": [self._problem(key) | {"detail": self._clean(detail)} for key, detail in news.problems.items()],
             "failures": [self._failure(key, tally, details[key]) for key, tally in news.failures.items()],
@@ -69,7 +68,7 @@ class CheckReport:
         cut_lines = sum(len(part) for entry in entries[: len(shown)] for part in entry) - sum(map(len, shown))
         omitted = [_counted(count, noun) for noun, count in (("item", len(entries) - len(shown)), ("line", cut_lines)) if count]
         if omitted:
-            shown.append([f"Left out: {' and '.join(omitted)}. To see them, run wheelsched check --overdue 1h --since 1d"])
+            shown.append([f"Left out: {' and '.join(omitted)}. To see them, run wheelsched check --since 1d"])
         return "\n\n".join(map("\n".join, shown))
 
     def _entries(self) -> Iterator[_Entry]:

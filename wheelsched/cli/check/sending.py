@@ -40,7 +40,8 @@ class NoticeDestination:
         scheme = re.match(r"[a-z0-9]{1,20}://", url)
         self.label = f"line {line_number} ({scheme[0] if scheme else 'no scheme'}) of --notify-file"
         # Apprise's own timeout would leave a thread that keeps the process from exiting.
-        asset = apprise.AppriseAsset(app_id="wheelsched", app_desc="wheelsched", async_mode=False, service_timeout=0)
+        # A redirect, such as to a login page, would turn the POST into a GET whose 200 passes for a delivery.
+        asset = apprise.AppriseAsset(app_id="wheelsched", app_desc="wheelsched", async_mode=False, service_timeout=0, http_redirects=False)
         self._sender = apprise.Apprise(asset=asset)
         self._bytes_max = MESSAGE_BYTES_MAX
         self.is_valid = False
