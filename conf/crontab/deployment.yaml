@@ -1,4 +1,5 @@
 # Runs a crontab on two pods. docs/kubernetes.md creates its ConfigMap and Secret, under "Run a crontab".
+# If the chart has meshEncrypts, use http, and remove both lines with ca.crt.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: shop-cron}
@@ -19,7 +20,8 @@ spec:
           image: registry.example.org/shop:1.4
           command: [wheelsched, crontab, shop, /etc/shop/shop.cron, --overlap, forbid]
           env:
-            - {name: WHEELSCHED_URL, value: "http://wheelsched:8080,http://wheelsched-nodes:8080"}
+            - {name: WHEELSCHED_URL, value: "https://wheelsched.wheelsched.svc:8080,https://wheelsched-nodes:8080"}
+            - {name: WHEELSCHED_CA_FILE, value: /etc/shop/ca.crt}
             - {name: WHEELSCHED_TOKEN_FILE, value: /etc/shop/token}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
@@ -27,4 +29,7 @@ spec:
       volumes:
         - name: files
           projected:
-            sources: [{configMap: {name: shop-cron}}, {secret: {name: shop-cron}}]
+            sources:
+              - configMap: {name: shop-cron}
+              - secret: {name: shop-cron}
+              - secret: {name: wheelsched-tls, items: [{key: ca.crt, path: ca.crt}]}

@@ -16,12 +16,13 @@ import pytest
 import yaml
 from http_calls import Http, wait_until
 
-from tests.harness.certificates import Authority
+from tests.harness.certificates import need_openssl
 from tests.harness.charts import CHART, EVERYTHING, SCALED, helm, rendered, the
 from tests.harness.inboxes import mail_server
 from tests.harness.links import free_ports
 from tests.harness.pages import OWN_NETWORK, ROOT
 from tests.harness.process import MakeNode
+from tests.integration.diagnostics.test_monitoring import needs_promtool, promtool
 from wheelsched import __version__
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
@@ -30,17 +31,29 @@ from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.worker.options import WorkerOptions, add_arguments
 
 MANIFEST = list(yaml.safe_load_all((ROOT / "conf/kubernetes.yaml").read_text()))
-VALUES = {"one": {"replicas": 1}, "three": {}, "five": {"replicas": 5}, "everything": EVERYTHING}
+FIRST_STEPS = (ROOT / "docs/kubernetes.md").read_text().split("```sh\n")[1].partition("```")[0]
+VALUES = {
+    "one": {"replicas": 1},
+    "one with TLS": {"replicas": 1, "tlsSecret": "tls"},
+    "three": {},
+    "five": {"replicas": 5},
+    "everything": EVERYTHING,
+}
 
 
 @pytest.fixture(scope="module")
 def secrets(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str]]:
-    """What the operator has created: files by the name of their Secret."""
-    authority = Authority(tmp_path_factory.mktemp("tls"))
-    issued = authority.issue("tls", *(f"DNS:wheelsched-{number},IP:{OWN_NETWORK}1{number}" for number in range(3)))
-    tls = {"tls.crt": issued.cert_file, "tls.key": issued.key_file, "ca.crt": authority.ca_file}
-    own = {"admin-token": new_token(), "cluster-secret": new_token()}
-    return {"wheelsched": own, "tls": {name: Path(file).read_text() for name, file in tls.items()}}
+    """Follow the guide's first steps, and return the files of each Secret. Without DNS, the certificate also needs the pods' addresses."""
+    need_openssl()
+    folder = tmp_path_factory.mktemp("secrets")
+    addresses = "".join(f"IP:{OWN_NETWORK}1{number}," for number in range(3))
+    script = re.sub(r"(?m)^(make|docker|kubectl|helm) (.*\\\n)*.*", "", FIRST_STEPS).replace("AltName=", f"AltName={addresses}")
+    subprocess.run(["bash", "-ec", script], cwd=folder, env={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}, check=True)
+    created = {
+        name: {file: (folder / file).read_text() for file in re.findall(r"--from-file=(\S+)", options)}
+        for name, options in re.findall(r"create secret generic (\S+)(.*)", FIRST_STEPS)
+    }
+    return created | {EVERYTHING["tlsSecret"]: created["wheelsched-tls"]}
 
 
 def lay_out_pod(root: Path, number: int, documents: list[Any], secrets: dict[str, dict[str, str]]) -> list[str]:
@@ -67,19 +80,28 @@ def test_the_chart_is_of_this_version() -> None:
     assert chart["version"] == chart["appVersion"] == __version__
 
 
-def test_the_manifest_is_the_chart_with_its_defaults() -> None:
-    assert rendered({}) == MANIFEST, "run: make chart"
+def test_the_manifest_is_the_chart_as_the_guide_installs_it() -> None:
+    (options,) = re.findall(r"--set (\S+)", FIRST_STEPS)
+    assert rendered({"meshEncrypts": False}, "--set", options, "--set", "image.tag=") == MANIFEST, "run: make chart"
+
+
+@pytest.mark.parametrize("mesh_encrypts", [None, False, "false"])
+def test_plain_text_needs_a_decision(mesh_encrypts: Any) -> None:
+    with pytest.raises(AssertionError, match=r"would travel unencrypted; set tlsSecret .* meshEncrypts"):
+        rendered({"meshEncrypts": mesh_encrypts})
 
 
 @pytest.mark.parametrize("name", VALUES)
 def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any, tmp_path: Path) -> None:
     helm("lint", "--strict", values=VALUES[name])
-    *_, file = lay_out_pod(tmp_path, 0, rendered(VALUES[name]), secrets)
-    as_in_the_pod = {
-        "WHEELSCHED_NODE__ID": "wheelsched-0",
-        "WHEELSCHED_HTTP__HOST": "0.0.0.0",
-        "WHEELSCHED_NODE__PEER_LISTEN": "0.0.0.0:7080",
+    documents = rendered(VALUES[name])
+    *_, file = lay_out_pod(tmp_path, 0, documents, secrets)
+    (container,) = the("StatefulSet", documents)["spec"]["template"]["spec"]["containers"]
+    as_in_the_pod = {each["name"]: "wheelsched-0" for each in container["env"] if "valueFrom" in each} | {
+        "WHEELSCHED_HTTP__HOST": "0.0.0.0"
     }
+    if "peer_listen" in Path(file).read_text():
+        as_in_the_pod["WHEELSCHED_NODE__PEER_LISTEN"] = "0.0.0.0:7080"
     settings = check_settings(Path(file), environment=as_in_the_pod)
     assert (len(settings.cluster.nodes) or 1) == VALUES[name].get("replicas", 3)
 
@@ -234,9 +256,37 @@ def test_incomplete_autoscaling_is_rejected(change: dict[str, Any], error: str) 
         rendered({"workers": {"w": SCALED | change}})
 
 
+@needs_promtool
+def test_a_releases_alerts_see_only_its_own_pods(tmp_path: Path) -> None:
+    spec = the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"]
+    rules = {rule["alert"]: rule for rule in spec["groups"][0]["rules"]}
+    for rule in rules.values():
+        assert not re.search(r"\b(up|wheelsched_\w+)\b(?!{namespace='wheelsched',pod=)", rule["expr"] + rule["annotations"]["console_url"])
+    (tmp_path / "whole.yaml").write_text(yaml.safe_dump(spec))
+    promtool("check", "rules", tmp_path / "whole.yaml")
+    del rules["WheelschedAbsent"]["annotations"]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "a", "rules": [rules["WheelschedAbsent"]]}]}))
+    labels = {"severity": "page", "job": "wheelsched", "namespace": "wheelsched", "release": "wheelsched"}
+    cases = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": f'up{{job="wheelsched",namespace="{namespace}",pod="{pod}"}}', "values": "1x10"}],
+            "alert_rule_test": [{"eval_time": "5m", "alertname": "WheelschedAbsent", "exp_alerts": [{"exp_labels": labels}] * fires}],
+        }
+        for namespace, pod, fires in (
+            ("staging", "wheelsched-0", 1),
+            ("wheelsched", "b-wheelsched-0", 1),
+            ("wheelsched", "wheelsched-0", 0),
+        )
+    ]
+    (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": cases}))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
-    alerts = yaml.safe_load((ROOT / "conf/prometheus/alerts.yaml").read_text())
-    assert the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"] == alerts
+    alerts = yaml.safe_load((ROOT / "conf/prometheus/alerts.yaml").read_text())["groups"][0]["rules"]
+    rules = the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"]["groups"][0]["rules"]
+    assert [re.sub(r"namespace='\w+',pod=~'.*?',?", "", rule["expr"]).replace("{}", "") for rule in rules] == [a["expr"] for a in alerts]
     documents = rendered(EVERYTHING)
     for rule in the("PrometheusRule", documents)["spec"]["groups"][0]["rules"]:
         assert rule["annotations"]["runbook_url"].startswith("https://wiki.example.org/runbooks#")
@@ -255,15 +305,16 @@ def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("tls", [False, True], ids=["manifest", "tls"])
+@pytest.mark.parametrize("tls", [False, True], ids=["mesh", "manifest"])
 def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode, tmp_path: Path) -> None:
-    documents = rendered(EVERYTHING) if tls else MANIFEST
+    values = {"tlsSecret": "wheelsched-tls"} if tls else EVERYTHING | {"tlsSecret": "", "meshEncrypts": True}
+    documents = MANIFEST if tls else rendered(values)
     commands = [lay_out_pod(tmp_path / str(number), number, documents, secrets) for number in range(3)]
     nodes = [make_node(str(number), command=commands[number], settings={"node.id": f"wheelsched-{number}"}) for number in range(3)]
     for node in nodes:
         node.spawn()
     urls = [node.wait_ready() for node in nodes]
-    access = {"token": secrets["wheelsched"]["admin-token"], "ca_file": tmp_path / "0/etc/wheelsched/tls/ca.crt" if tls else None}
+    access = {"token": secrets["wheelsched"]["admin-token"].strip(), "ca_file": tmp_path / "0/etc/wheelsched/tls/ca.crt" if tls else None}
     with Client(urls[0], retries=20, **access) as first, Client(urls[2], retries=20, **access) as third:
         job = first.jobs.create("mail")
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
@@ -278,7 +329,7 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
 
         if not tls:
             assert run_hook(the("Pod", rendered({}, "--api-versions", "apps/v1/StatefulSet"))).stdout.endswith(" succeeded\n")
-        hook = the("Job", rendered(EVERYTHING if tls else {}, "--is-upgrade"))
+        hook = the("Job", rendered(values, "--is-upgrade"))
         assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
         # The manual adds a member before the upgrade that creates its pod.
         new = {"id": "wheelsched-3", "http": f"{OWN_NETWORK}13:8080", "peer": f"{OWN_NETWORK}13:7080"}

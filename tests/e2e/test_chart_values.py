@@ -1,9 +1,7 @@
 """Each of the chart's values either takes effect or is reported, and the previous release's values keep their meaning."""
 
 import json
-import os
 import shutil
-import subprocess
 
 import pytest
 import yaml
@@ -73,25 +71,13 @@ def test_the_previous_charts_values_render_the_same_pods(tmp_path):
     shutil.copy(previous / "values.yaml", reused)
     values = EVERYTHING | {"image": {"tag": "pinned"}}
     before, after = (list(yaml.safe_load_all(helm("template", "a", *WITH_HOOKS, values=values, chart=each))) for each in (previous, reused))
-    del check_pod(before)["containers"][0]["command"]
-    assert '--overdue "1h"' in check_pod(after)["containers"][0].pop("command")[2]
+    (old,), (new,) = check_pod(before)["containers"], check_pod(after)["containers"]
+    old |= {"command": new["command"], "args": ["--overdue", "1h", *old["args"]]}
     for kind in ("ConfigMap", "StatefulSet", "Deployment", "CronJob"):
         assert the(kind, after) == the(kind, before)
 
 
-@pytest.mark.parametrize(
-    ("values", "help_text", "start"),
-    [
-        ({}, "--overdue", "check --overdue 1h --state"),
-        ({"overdue": 1_209_600}, "--overdue", "check --overdue 1209600 --state"),
-        ({"overdue": ""}, "--overdue", "check --state"),
-        ({"overdue": False}, "--overdue", "check --state"),
-        ({}, "an older image", "check --state"),
-    ],
-)
-def test_the_check_gets_overdue_unless_it_is_off_or_the_image_lacks_it(values, help_text, start, tmp_path):
-    (program := tmp_path / "wheelsched").write_text(f'#!/bin/sh\nif [ "$2" = --help ]; then echo {help_text}; else echo "$@"; fi\n')
-    program.chmod(0o755)
-    (container,) = check_pod(rendered({"check": CHECK | values}))["containers"]
-    output = subprocess.check_output(container["command"] + container["args"], env={"PATH": f"{tmp_path}:{os.defpath}"}, text=True)
-    assert output.startswith(start)
+@pytest.mark.parametrize(("overdue", "given"), [(None, "1h"), (1_209_600, "1209600"), (0, "0"), ("", "0"), (False, "0")])
+def test_the_check_gets_its_overdue_value(overdue, given):
+    (container,) = check_pod(rendered({"check": CHECK | {"overdue": overdue}}))["containers"]
+    assert container["args"][:2] == ["--overdue", given]

@@ -204,8 +204,6 @@ def test_a_backup_is_restored_into_every_process(make_machines: Callable[..., Ma
     url = old.nodes["n1"].start()
     jobs = create_jobs(url, range(20))
     run("backup", str(tmp_path / "backup"), "--url", url, capsys=capsys)
-    # The restore must see the same settings as the start.
-    new.write_file({"node": {"data_dir": str(new.folder / "n1"), "peer_listen": f"127.0.0.1:{new.peer_ports['n1']}"}})
     made = run("restore", str(tmp_path / "backup"), "-c", str(new.file), capsys=capsys)
     assert [(node["node"], node["groups"]) for node in made["nodes"]] == [("n1", 2), ("n1-p2", 2)]
     new.start()

@@ -91,9 +91,10 @@ def test_a_single_node_grows_to_three_replicas_and_survives_a_lost_disk(make_clu
     first, serve = cluster.nodes["n1"], cluster.nodes["n1"].command
     first.command = ("dev", "--data-dir", str(first.data_dir), "--port", str(cluster.http_ports["n1"]))
     first.settings |= {"cluster.name": "processes", "cluster.group_count": cluster.group_count}
+    peer_listen = first.settings.pop("node.peer_listen")
     first.start()
     with under_load(cluster, read_at="n1"):
-        first.command = serve
+        first.command, first.settings["node.peer_listen"] = serve, peer_listen
         restart(cluster, "n1")
         for name in ("n2", "n3"):
             node = cluster.add(name)

@@ -41,6 +41,7 @@ SCALED = {
 def helm(*arguments: str, values: dict[str, Any], chart: Path = CHART) -> str:
     if not shutil.which("helm"):
         pytest.skip("no helm")
+    values = {"meshEncrypts": "tlsSecret" not in values} | values
     done = subprocess.run(["helm", *arguments, chart, "-n", "wheelsched", "-f-"], input=json.dumps(values), capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -29,6 +29,8 @@ class Machines(ClusterProcesses):
             self.http_ports[name] = first + index * width
             self.peer_ports[name] = self.http_ports[name] + room + 1
             self.nodes[name] = self._make_node(name, dict(self._settings), None)
+        if size == 1:  # It is in the file instead, and only for several processes, because a single one rejects it.
+            del self.nodes["n1"].settings["node.peer_listen"]
         self.write_file()
 
     def _document(self) -> dict[str, Any]:
@@ -37,6 +39,8 @@ class Machines(ClusterProcesses):
         if len(self.names) == 1:
             del document["cluster"]["nodes"], document["cluster"]["replication_factor"]
             document["http"] = {"port": self.http_ports["n1"]}
+            if self.processes > 1:
+                document["node"]["peer_listen"] = f"127.0.0.1:{self.peer_ports['n1']}"
         return document
 
     def own_url(self, machine: str, number: int) -> str:

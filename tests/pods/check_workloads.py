@@ -14,10 +14,11 @@ from tests.pods.ledger import under_load
 
 
 def test_a_long_crontab_command_survives_a_rollout(pods):
-    pods.install(replicas=1)
+    pods.create_tls_secret("wheelsched-tls")
+    pods.install(replicas=1, tlsSecret="wheelsched-tls")
     (pods.folder / "shop.cron").write_text("* * * * * touch /tmp/started; until [ -e /tmp/finish ]; do sleep 1; done; sleep 45\n")
     pods.sh(*guide("Run a crontab"))
-    deployment = with_test_image((ROOT / "conf/crontab/deployment.yaml").read_text())
+    deployment = with_test_image((ROOT / "conf/crontab/deployment.yaml").read_text()).replace("wheelsched.svc", f"{pods.namespace}.svc")
     pods.kubectl("apply -f -", given=deployment)
     pods.kubectl("rollout status deployment shop-cron")
     names = pods.kubectl("get pods -l app=shop-cron -o name").split()

@@ -22,6 +22,7 @@ IMAGE = f"{REPOSITORY}:test"
 NODES = "-l app.kubernetes.io/component=node"
 SMALL = {"requests": {"cpu": "10m", "memory": "64Mi"}}
 VALUES = {"image": {"repository": REPOSITORY, "tag": "test"}, "resources": SMALL, "settings": {"cluster": {"group_count": 8}}}
+VALUES["meshEncrypts"] = True  # unless a scenario gives a tlsSecret
 BAD_SETTING = "--set backups.url=file:///tmp/backups,backups.keepSeconds=30d"
 
 
@@ -74,9 +75,14 @@ class Installation:
         return self.kubectl(f"exec wheelsched-0 -- wheelsched {arguments}")
 
     def install(self, *, chart=CHART, **values):
-        """Install as the guide says. The namespace and the image exist already, and the values go into a file."""
+        """Install as the guide says. The namespace and the image exist already, and the values go into a file.
+
+        The clients here have no DNS, so a scenario with TLS gets its certificate from `create_tls_secret`.
+        """
         (self.folder / "values.yaml").write_text(json.dumps(VALUES | values))
-        script = re.sub(r"(?m)^(make|docker|kubectl create namespace) .*", "", guide("Install the chart")[0])
+        script = re.sub(
+            r"(?m)^(make|docker|openssl|kubectl create namespace|kubectl .* wheelsched-tls) (.*\\\n)*.*", "", guide("Install the chart")[0]
+        )
         output = self.sh(re.sub(r"--set \S+", "-f values.yaml", script).replace(CHART, str(chart)))
         self.wait_healthy()
         return output

@@ -14,7 +14,6 @@ from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, reference_yaml
-from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.per_process_settings import process_settings
 
 
@@ -34,16 +33,13 @@ def config() -> None:
 def check(output: Output, file: Path) -> None:
     """Check a configuration file for errors.
 
-    Checks the file and the environment for each node in it, and reports every error with its line number. It also warns
-    about settings that have no effect.
+    Checks the file and the environment for each node in it, and reports every error with its line number.
 
     \b
     Example:
       wheelsched config check conf/production.yaml
     """
     settings = check_settings(file, more=_unusable_files)
-    for _, message in ineffective_settings(settings):
-        click.echo(f"warning: {message}", err=True)
     output.result(msgspec.to_builtins(settings))
     if nodes := settings.cluster.nodes:
         output.say(f"{file}: valid for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))

@@ -40,7 +40,6 @@ from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.allocator import reuse_large_buffers
 from wheelsched.runtime.cache_sizes import describe_caches, find_shortage, fit_caches, load_fitted_settings
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir
-from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.memory_limit import MIB, MemoryLimitReader
 from wheelsched.runtime.system_calls import allow_open_files
@@ -139,7 +138,6 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
     if settings.cluster.processes == 1:
         return run_node(settings, load, output, without=without)
     setup_logs(level=settings.logging.level, format=settings.logging.format)
-    _log_ineffective(settings)
     _log_cache_sizes(settings)
     return run_loop(lambda: _supervise(settings, load, output, without))
 
@@ -180,17 +178,11 @@ def run_node(
     reuse_large_buffers()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     if settings.cluster.processes == 1:  # otherwise the parent process has done so
-        _log_ineffective(settings)
         _log_cache_sizes(settings)
     if not trusts_any_authority():
         log.warning("no_trusted_authorities", remedy=NO_AUTHORITY_REMEDY)
     tracing.start_export("wheelsched")
     return run_loop(lambda: _serve(settings, load, output, without, if_removed, is_dev))
-
-
-def _log_ineffective(settings: Settings) -> None:
-    for name, message in ineffective_settings(settings):
-        log.warning("setting_has_no_effect", setting=name, detail=message)
 
 
 def _log_cache_sizes(machine: Settings) -> None:

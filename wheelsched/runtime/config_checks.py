@@ -12,6 +12,7 @@ from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, read_bytes
 from wheelsched.core.tokens import tokens_of
 from wheelsched.core.urls import check_store_url
 from wheelsched.model.formats import format_max_problem
+from wheelsched.runtime.config_effects import ineffective_settings
 from wheelsched.runtime.tls import client_port_context
 
 
@@ -28,6 +29,7 @@ def find_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     yield from process_errors(settings)
     yield from _client_security_errors(settings)
     yield from _peer_security_errors(settings)
+    yield from ineffective_settings(settings)
     for number, text in enumerate(settings.executor.allow_networks):
         try:
             ipaddress.ip_network(text)

@@ -10,8 +10,10 @@ image:
 
 # A Secret that you create, with the keys admin-token and cluster-secret. Defaults to the StatefulSet's name.
 secret: ""
-# A Secret with tls.crt, tls.key and ca.crt, for TLS to clients and between nodes. If empty, all traffic is unencrypted.
+# A Secret with tls.crt, tls.key and ca.crt, for TLS to clients and between nodes. Either this or meshEncrypts is required.
 tlsSecret: ""
+# Serve plain HTTP and TCP, because a service mesh or the pods' network encrypts all traffic.
+meshEncrypts: false
 clusterDomain: cluster.local
 
 # Any setting from conf/reference.yaml. These override the chart's own settings.
@@ -93,7 +95,7 @@ check:
   secret: "" # a Secret whose key `token` holds a cluster token with the scope read, and whose key `urls` has one Apprise URL on each line
   schedule: "*/5 * * * *"
   args: [--all-tenants]
-  overdue: 1h # report work that is this late; "" turns that off
+  overdue: 1h # report work that is this late; 0 reports busy queues instead
   storage: {size: 1Gi, className: ""} # for the state file; the class defaults to the nodes'
   resources:
     requests: {cpu: 100m, memory: 128Mi}
@@ -108,7 +110,7 @@ check:
 # These two need the Prometheus operator.
 podMonitor:
   enabled: false
-  tokenSecret: "" # a Secret whose key `token` holds a cluster token with the scope read
+  tokenSecret: "" # a Secret whose key `token` holds a cluster token with the scope monitor
   labels: {}
 prometheusRule:
   enabled: false

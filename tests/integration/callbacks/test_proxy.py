@@ -31,7 +31,9 @@ def auth_file(tmp_path):
 
 @pytest.mark.parametrize("name", ["Shop.example", ".shop.example"])
 def test_a_name_includes_its_subdomains_and_an_address_only_itself(name):
-    settings = load_settings(environment={"WHEELSCHED_EXECUTOR__NO_PROXY": f"[{name}, 127.0.0.1, '0.2']"})
+    settings = load_settings(
+        environment={"WHEELSCHED_EXECUTOR__NO_PROXY": f"[{name}, 127.0.0.1, '0.2']"}, overrides={"executor.proxy": "http://proxy.example"}
+    )
     proxy = OutboundProxy("http://proxy.example", settings.executor.no_proxy, "")
     direct = ["shop.example", "a.b.SHOP.example.:8", "127.0.0.1"]
     hosts = [*direct, "myshop.example", "shop.example.test", "127.0.0.2"]

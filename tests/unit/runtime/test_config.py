@@ -175,7 +175,9 @@ def test_addresses_that_kubernetes_puts_into_the_environment_are_no_settings() -
 def test_a_variable_may_name_a_file_that_holds_its_value(write) -> None:
     assert load_settings(environment={"WHEELSCHED_HTTP_HOST_NAMES_FILE": str(write("- a.example\n"))}).http.host_names == ("a.example",)
     file = str(write("n7\n"))
-    settings = load_settings(environment={"WHEELSCHED_NODE__ID_FILE": file, "WHEELSCHED_CLUSTER__SECRET_FILE": file})
+    settings = load_settings(
+        environment={"WHEELSCHED_NODE__ID_FILE": file, "WHEELSCHED_CLUSTER__SECRET_FILE": file}, overrides={"cluster.processes": 2}
+    )
     assert (settings.node.id, settings.cluster.secret_file) == ("n7", file)
     wrong = {"WHEELSCHED_HTTP__PORT_FILE": "nowhere", "WHEELSCHED_NODE__ID": "n1", "WHEELSCHED_NODE__ID_FILE": file}
     assert faults_of(None, environment=wrong) == [
@@ -296,7 +298,7 @@ def test_faults_in_lists_of_texts_are_told(write, text: str, told: str) -> None:
 
 
 def test_nested_section_is_read(write) -> None:
-    text = "cluster:\n  tls:\n    cert_file: a.pem\n    key_file: b.pem\n    ca_file: c.pem\n"
+    text = "cluster:\n  tls:\n    cert_file: a.pem\n    key_file: b.pem\n    ca_file: c.pem\n  processes: 2\n"
     assert load_settings(write(text), environment={}).cluster.tls == PeerTlsSettings(cert_file="a.pem", key_file="b.pem", ca_file="c.pem")
     assert faults_of(write("cluster:\n  tls:\n    cert: a.pem\n"))[0].startswith(
         "3: cluster.tls.cert is not a setting; did you mean cluster.tls.cert_file?"
@@ -432,7 +434,7 @@ def test_a_check_looks_at_every_node_that_the_file_names(write) -> None:
 
 @pytest.mark.parametrize(("text", "value"), [("true", True), ("Yes", True), ("false", False), ("off", False)])
 def test_what_is_true_or_false(write, text: str, value: bool) -> None:
-    assert load_settings(write(f"http: {{open_metrics: {text}}}\n"), environment={}).http.open_metrics is value
+    assert load_settings(write(f"http: {{console: {text}}}\n"), environment={}).http.console is value
     assert "http.open_metrics '1' must be true or false" in faults_of(None, overrides={"http.open_metrics": "1"})[0]
 
 

@@ -17,7 +17,7 @@ from wheelsched.core.settings import ClusterSettings, Settings
 from wheelsched.engine.job_cache import BYTES_MAX
 from wheelsched.raft import RaftConfig
 from wheelsched.runtime.cache_sizes import FULL_SIZES, fit_caches, load_fitted_settings
-from wheelsched.runtime.config_warnings import ineffective_settings
+from wheelsched.runtime.config_effects import ineffective_settings
 from wheelsched.runtime.memory_limit import MIB, MemoryLimitReader
 from wheelsched.runtime.memory_use import MemoryUse, ProcessTree, process_bytes
 from wheelsched.runtime.per_process_settings import process_settings

@@ -73,11 +73,17 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{- /* Empty for a single process, which has no peers and rejects their settings. */}}
+{{- define "wheelsched.hasPeers" }}{{ if or (gt (int .Values.replicas) 1) (gt (int (.Values.settings.cluster).processes) 1) }}true{{ end }}{{ end }}
+
 {{- define "wheelsched.ownSettings" -}}
 {{- $name := include "wheelsched.name" . }}
 {{- $domain := include "wheelsched.domain" . }}
 {{- $replicas := int .Values.replicas }}
 {{- if or (lt $replicas 1) (eq $replicas 2) }}{{ fail "replicas must be 1 or at least 3, because two nodes cannot survive a failure" }}{{ end }}
+{{- if not (or .Values.tlsSecret (eq (toString .Values.meshEncrypts) "true")) }}
+{{- fail "tokens and jobs would travel unencrypted; set tlsSecret (docs/kubernetes.md#install-the-chart), or set meshEncrypts to true if a service mesh or the network encrypts the pods' traffic" }}
+{{- end }}
 cluster:
   name: {{ $name }}
   {{- if gt $replicas 1 }}
@@ -86,13 +92,17 @@ cluster:
     - {id: {{ $name }}-{{ . }}, http: "{{ $name }}-{{ . }}.{{ $domain }}:8080", peer: "{{ $name }}-{{ . }}.{{ $domain }}:7080"}
     {{- end }}
   {{- end }}
+  {{- if include "wheelsched.hasPeers" . }}
   secret_file: /etc/wheelsched/secrets/cluster-secret
   {{- if .Values.tlsSecret }}
   tls: {cert_file: /etc/wheelsched/tls/tls.crt, key_file: /etc/wheelsched/tls/tls.key, ca_file: /etc/wheelsched/tls/ca.crt}
   {{- end }}
+  {{- end }}
 node:
   data_dir: /var/lib/wheelsched/data
+  {{- if include "wheelsched.hasPeers" . }}
   peer_listen: 0.0.0.0:7080
+  {{- end }}
 http:
   host: 0.0.0.0
   {{- if .Values.tlsSecret }}

@@ -6,6 +6,12 @@
 {{- $name := include "wheelsched.checkName" . }}
 {{- $scheme := include "wheelsched.scheme" . }}
 {{- $args := list "--state" "/var/lib/wheelsched/check.json" "--notify-file" "/etc/wheelsched/secrets/urls" }}
+{{- /* With --reuse-values, an older chart's values have no check.overdue. If check.args has the option too, that one applies. */}}
+{{- $overdue := dig "overdue" "1h" $check | default 0 | toJson | trimAll "\"" }}
+{{- if not (regexMatch "^[0-9][0-9a-z.]*$" $overdue) }}
+{{- fail (printf "check.overdue is %s; give a duration such as 1h, or 0" (toJson $check.overdue)) }}
+{{- end }}
+{{- $args = concat (list "--overdue" $overdue) $args }}
 {{- if .Values.ingress.enabled }}{{ $args = concat $args (list "--console-url" (printf "https://%s" .Values.ingress.host)) }}{{ end }}
 {{ include "wheelsched.pod" (dict "Values" .Values "terminationGraceSeconds" 5) }}
 restartPolicy: Never
@@ -18,14 +24,6 @@ containers:
       - sh
       - -c
       - |
-        {{- /* With --reuse-values, an older chart's values have no check.overdue. */}}
-        {{- with dig "overdue" "1h" $check }}
-        {{- if not (regexMatch "^[0-9][0-9a-z.]*$" (toJson . | trimAll "\"")) }}
-        {{- fail (printf "check.overdue is %s; give a duration such as 1h, or \"\" to turn it off" (toJson .)) }}
-        {{- end }}
-        # An older image lacks this option. If check.args has it too, that one applies.
-        if wheelsched check --help | grep -q -e --overdue; then set -- --overdue {{ toJson . }} "$@"; fi
-        {{- end }}
         # The exit codes 1 and 5 mean that something is wrong and has been reported.
         wheelsched check "$@"; code=$?; case $code in 1|5) exit 0;; esac; exit $code
       - sh

@@ -1,3 +1,9 @@
+{{- /* The arguments are a text with PromQL, and the label matchers to add to each of its metrics. */}}
+{{- define "wheelsched.withSelector" -}}
+{{- $matchers := last . }}
+{{- regexReplaceAll `\b(up|wheelsched_\w+)\b` (first .) (printf "${1}{%s}" $matchers) | replace (printf "%s}{" $matchers) (printf "%s," $matchers) }}
+{{- end }}
+
 {{- if .Values.podMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -52,5 +58,18 @@ metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
 {{- if .Values.ingress.enabled }}
 {{- $rules = regexReplaceAllLiteral "console_url: '.*/ui/" $rules (printf "console_url: 'https://%s/ui/" .Values.ingress.host) }}
 {{- end }}
-spec: {{- $rules | fromYaml | toYaml | nindent 2 }}
+{{- /* One Prometheus may scrape several releases. Each rule selects only this one's pods, or a healthy release would silence it. */}}
+{{- $own := printf "namespace='%s',pod=~'%s-[0-9]+'" .Release.Namespace (include "wheelsched.name" .) }}
+{{- $spec := fromYaml $rules }}
+{{- range $spec.groups }}
+{{- range .rules }}
+{{- $_ := set . "expr" (include "wheelsched.withSelector" (list .expr $own)) }}
+{{- $_ = set .labels "namespace" $.Release.Namespace }}
+{{- $_ = set .labels "release" $.Release.Name }}
+{{- if not $.Values.ingress.enabled }}
+{{- $_ = set .annotations "console_url" (include "wheelsched.withSelector" (list .annotations.console_url $own)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+spec: {{- toYaml $spec | nindent 2 }}
 {{- end }}

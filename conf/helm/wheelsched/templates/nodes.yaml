@@ -2,6 +2,7 @@
 {{- $name := include "wheelsched.name" . }}
 {{- $scheme := include "wheelsched.scheme" . | upper }}
 {{- $ports := include "wheelsched.ports" . | fromYaml }}
+{{- $namesZone := and .Values.zones.enabled (include "wheelsched.hasPeers" .) }}
 {{ include "wheelsched.pod" (dict "Values" .Values "terminationGraceSeconds" (include "wheelsched.stopSeconds" .)) }}
 {{- range $key, $value := pick .Values "nodeSelector" "tolerations" "serviceAccountName" }}
 {{- if $value }}
@@ -33,14 +34,14 @@ affinity:
 containers:
   - name: node
     image: {{ .Values.image.repository }}:{{ include "wheelsched.tag" . }}
-    {{- if and .Values.zones.enabled .Values.zones.byPod }}
+    {{- if and $namesZone .Values.zones.byPod }}
     command: [sh, -c, {{ include "wheelsched.setZone" . | toJson }}, wheelsched]
     {{- end }}
     args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
     env:
       - name: WHEELSCHED_NODE__ID
         valueFrom: {fieldRef: {fieldPath: metadata.name}}
-      {{- if .Values.zones.enabled }}
+      {{- if $namesZone }}
       - name: WHEELSCHED_NODE__ZONE
         valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
       # Pods that share a host then avoid holding a group's majority together.

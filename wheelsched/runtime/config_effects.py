@@ -1,6 +1,6 @@
 """Finds the settings that cannot take effect because of other settings.
 
-They are reported and not rejected, because earlier releases accepted them.
+They are errors, because whoever wrote one expects its effect. A token file without `auth.mode` would leave the node open.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def ineffective_settings(settings: Settings) -> Iterator[tuple[str, str]]:
         (
             settings.auth.mode == "none",
             ("auth.admin_token_file", "auth.strict_queues", "http.open_metrics"),
-            "while auth.mode is none, because every request has full access; remove it, or set auth.mode to token",
+            "while auth.mode is none, because every request has full access; set auth.mode to token, or remove it",
         ),
         (settings.auth.mode == "token", ("http.host_names",), "while auth.mode is token, which accepts any host name; remove it"),
         (

@@ -1,4 +1,4 @@
-"""Node settings that have no effect are reported."""
+"""Node settings that have no effect are rejected."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from wheelsched.core.settings import Settings
-from wheelsched.runtime.config_warnings import ineffective_settings
+from wheelsched.runtime.config_effects import ineffective_settings
 
 CONF = Path(__file__).resolve().parents[3] / "conf"
 CLUSTER = {"nodes": [{"id": "n1", "http": "127.0.0.1:1", "peer": "127.0.0.1:2"}]}
@@ -41,8 +41,9 @@ def test_the_shipped_files_have_no_such_setting(name):
     assert reported(yaml.safe_load((CONF / f"{name}.yaml").read_text(encoding="utf-8"))) == []
 
 
-def test_config_check_warns_and_still_succeeds(call, tmp_path):
+@pytest.mark.parametrize("command", [("config", "check"), ("serve", "-c")])
+def test_a_token_file_without_the_mode_is_an_error(call, tmp_path, command):
     file = tmp_path / "node.yaml"
     file.write_text("auth: {admin_token_file: tokens}\n")
-    code, _, error = call("config", "check", str(file))
-    assert code == 0 and error.startswith("warning: auth.admin_token_file has no effect while auth.mode is none")
+    code, _, error = call(*command, str(file))
+    assert code == 2 and "node.yaml:1: auth.admin_token_file has no effect while auth.mode is none" in error
