@@ -44,7 +44,7 @@ def files() -> GeneratedFiles:
         ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
         ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
         [
-            "The children that a restricted token can cancel at once, with [`auth.strict_queues`](../api.md#tokens-restricted-to-queues)",
+            "The children that a [restricted token](../api.md#tokens-restricted-to-queues) can cancel at once",
             f"{CHILDREN_CHECKED_MAX:,} on each node",
         ],
         ["A tenant's queues", f"{QUEUES_OF_TENANT_MAX:,}"],

@@ -11,7 +11,6 @@ http:
 auth:
   mode: token
   admin_token_file: admin-token
-  strict_queues: true
 store:
   block_cache_mib: 512
   write_buffer_mib: 256

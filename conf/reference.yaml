@@ -183,5 +183,5 @@ auth:
   mode: none
   # File of tokens with full access, one per line. Required if mode is token.
   admin_token_file: ""
-  # Stop a token that is restricted to queues from causing or ending work in others, through a flow, a schedule or a lease. (true or false)
-  strict_queues: false
+  # Keep a token within its queues. Turn this off only for a rolling upgrade from a release before 0.9.0. (true or false)
+  strict_queues: true

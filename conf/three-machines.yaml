@@ -14,6 +14,5 @@ http:
 auth:
   mode: token
   admin_token_file: admin-token
-  strict_queues: true
 logging:
   format: json

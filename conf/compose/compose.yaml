@@ -16,7 +16,6 @@ services:
     <<: *common
     environment:
       WHEELSCHED_HTTP__BEHIND_PROXY: "true" # allows plain HTTP, so publish the port only on loopback
-      WHEELSCHED_AUTH__STRICT_QUEUES: "true"
       WHEELSCHED_TOKEN_FILE: /run/secrets/admin-token # for `docker compose exec`
     ports: ["127.0.0.1:8080:8080"]
     volumes: ["data:/var/lib/wheelsched"]

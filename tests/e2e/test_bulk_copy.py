@@ -245,6 +245,15 @@ def test_a_private_job_is_never_copied_without_its_content(client, copy, tmp_pat
     assert len(client.jobs.list()) == 1
 
 
+def test_a_callback_is_never_copied_with_its_masks(client, copy, tmp_path):
+    job = client.jobs.create("mail", delay_s=9_000, target={"type": "http", "url": "http://127.0.0.1:9/", "headers": {"X-Key": "1"}})
+    client.jobs.cancel(job.job_id)
+    (token_file := tmp_path / "token").write_text(client.tokens.create("ops", scopes=["read", "produce"]).token)
+    for selection in (("--queue", "mail", "--yes"), (job.job_id,)):
+        assert "it is a callback whose query or headers are hidden" in copy(*selection, "--token-file", token_file, code=1)
+    assert len(client.jobs.list()) == 1
+
+
 def test_a_wrong_url_token_or_filter_is_an_error_before_anything_is_created(client, source, sites, copy, tmp_path):
     source.jobs.create("mail")
     source.jobs.create("other")

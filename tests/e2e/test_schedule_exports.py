@@ -142,18 +142,19 @@ def test_a_rejected_schedule_is_named_and_leaves_no_placeholder(run, node, clien
     assert state_of(client) == []
 
 
-def test_hidden_content_is_never_exported_or_stored(run, make_node, tmp_path):
+@pytest.mark.parametrize(("private", "hidden"), [(True, "its payload"), (False, "its callback's query")])
+def test_hidden_content_is_never_exported_or_stored(run, make_node, tmp_path, private, hidden):
     (admin := tmp_path / "admin").write_text(new_token())
     node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": admin})
     with Client(node.start(), token_file=admin) as client:
-        client.queues.put("q", private=True)
+        client.queues.put("q", private=private)
         client.schedules.create("hook", queue="q", target={"type": "http", "url": "https://127.0.0.1:9/?key=1", "headers": {"X-Key": "1"}})
         (reader := tmp_path / "reader").write_text(client.tokens.create("reader", scopes=["read"]).token)
         before = state_of(client)
         out, err = run(node, "list", "--export", "--token-file", reader, code=1)
-        assert out == "" and "hook: its payload" in err
+        assert out == "" and f"hook: {hidden}" in err
         (file := tmp_path / "export").write_text(run(node, "list", "--json", "--token-file", reader)[0])
-        assert "hook: its payload" in run(node, "put", "--from", file, "--token-file", admin, code=1)[0]
+        assert f"hook: {hidden}" in run(node, "put", "--from", file, "--token-file", admin, code=1)[0]
         assert state_of(client) == before
 
 

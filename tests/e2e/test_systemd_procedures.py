@@ -47,6 +47,8 @@ def installed(home, machine_count, tree):
             shells[number] = stack.enter_context(closing(Terminal(home / f"machine-{number}", wrapper)))
         operator = Operator(home, shells)
         operator.run("cd ~/clone")
+        if tree != ROOT:
+            operator.adapt = lambda commands: commands.replace("--scope monitor", "--scope read")  # as that release's guide had it
         operator.follow("docs/deploying.md")
         assert "the backup is intact" in shells[1].shown
         with operator.client("prometheus-token") as scraper:

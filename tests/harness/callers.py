@@ -52,6 +52,8 @@ class Callers:
             sent["Wheelsched-Tenant"] = tenant
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         response, _ = await self.node.while_running(self.api.handle(method, path, sent, Body(data)))
+        if response.download is not None:
+            response.body = b"".join([piece async for piece in response.download.pieces])
         return Called(response)
 
     async def ok(self, method: str, path: str, body: Any = None, **options: Any) -> Any:

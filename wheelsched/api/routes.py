@@ -868,7 +868,7 @@ ROUTES: Final = (
           summary="Transfer a group's leadership to another voter.", body=GroupTransfer,
           responses={202: Transferring}, errors=(404, 413, 415),
           description="The transfer happens in the background and can fail, so check the group's leader with `GET /v1/cluster`."),
-    Route(method="POST", path="/v1/blobs", scope=_PRODUCE, check_queue_scope=token_queue_scope.no_queue,
+    Route(method="POST", path="/v1/blobs", scope=_PRODUCE, check_queue_scope=token_queue_scope.by_handler,
           handler=blobs.upload, tag="blobs", operation_id="blobs_upload",
           summary="Upload a blob of up to 64 MiB, to use as payload_ref within 24 hours.",
           body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX, responses={201: BlobInfo}, errors=(404, 413, 415),
@@ -876,11 +876,11 @@ ROUTES: Final = (
           description="A blob is a payload that is too large to store with its job. A callback sends it with the upload's `Content-Type`. "
                       "The blob is kept for 48 hours, and for as long as a job or schedule references it. A cluster without "
                       "`blobs.url` takes 4 MiB."),
-    Route(method="GET", path="/v1/blobs/{payload_ref}", scope=_WORK, check_queue_scope=token_queue_scope.no_queue,
+    Route(method="GET", path="/v1/blobs/{payload_ref}", scope=_WORK, check_queue_scope=token_queue_scope.check_blob,
           handler=blobs.download, tag="blobs", operation_id="blobs_download",
           summary="Download a blob.", responses={200: bytes}, errors=(404,), is_long=True,
           description="A worker sends this for a claimed job that has a `payload_ref` instead of a payload. A blob that is unknown, "
-                      "deleted or another tenant's gets 404."),
+                      "deleted, another tenant's or used only outside the token's queues gets 404."),
     Route(method="GET", path="/v1/targets", scope=_READ,
           handler=callbacks.list_targets, tag="callbacks", operation_id="callbacks_list_targets",
           summary="List callback targets with their circuit breaker states and waiting jobs.", responses={200: TargetPage},
@@ -980,12 +980,12 @@ ROUTES: Final = (
           responses={200: Ready, 503: Ready}, query=(_LAST_RESORT,), strict=False,
           description="Use this as a readiness probe. A node is ready if it is not cut off from the cluster, has loaded its timers, can "
                       "write to its store and has an accurate clock. Otherwise it returns 503."),
-    Route(method="GET", path="/status", scope=_READ, level=RouteAccessLevel.NODE,
+    Route(method="GET", path="/status", scope=Scope.MONITOR, lesser_scope=_READ, level=RouteAccessLevel.NODE,
           handler=admin.status, tag="node", operation_id="node_status", lane=RequestCategory.PROBES,
           summary="Get the node's full state as JSON.", responses={200: None},
           description="This is for troubleshooting, and describes only the node that receives the request. It needs no token if "
                       "`http.open_metrics` is set."),
-    Route(method="GET", path="/metrics", scope=_READ, level=RouteAccessLevel.NODE,
+    Route(method="GET", path="/metrics", scope=Scope.MONITOR, lesser_scope=_READ, level=RouteAccessLevel.NODE,
           handler=admin.metrics, tag="node", operation_id="node_metrics", lane=RequestCategory.PROBES, summary="Get Prometheus metrics.",
           responses={200: None}, strict=False, plain=True,
           description="Returns this node's metrics in Prometheus's text format, so scrape every node. It needs no token if "

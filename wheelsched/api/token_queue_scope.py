@@ -11,7 +11,7 @@ from typing import Final
 
 from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request
-from wheelsched.api.handlers import attempts, jobs, schedules
+from wheelsched.api.handlers import attempts, blobs, jobs, schedules
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.node import Node
@@ -72,16 +72,14 @@ async def by_handler(node: Node, request: Request) -> None:
     """Allow the request. The handler itself checks the queues in the body or response, with `Request.check_queue` or `may_name`."""
 
 
-async def no_queue(node: Node, request: Request) -> None:
-    """Allow the request, because it concerns a blob, which belongs to no queue."""
+async def check_blob(node: Node, request: Request) -> None:
+    """Raise `NotFound` if only queues that the token lacks use the blob in the path."""
+    if not await strict_queues.may_use_blob(node, request, request.name):
+        raise blobs.missing(request.name)
 
 
 async def by_lease(node: Node, request: Request) -> None:
-    """Skip the queue check, for a route that acts on a running attempt, such as a heartbeat.
-
-    Such a request carries a lease token, which is enough to grant access to its job unless `auth.strict_queues` is on. The lease is
-    verified when the request is handled.
-    """
+    """Mark a route that acts on a running attempt, such as a heartbeat. `check_strictly` or the handler checks the lease's queue."""
 
 
 async def check_strictly(node: Node, request: Request, check: Callable[[Node, Request], Awaitable[None]] | None, handler: object) -> None:

@@ -25,6 +25,7 @@ from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.schemas.enums import FINAL
+from wheelsched.core.target_secrets import MASKED_TARGET, has_mask
 
 # The fields that mark a job which cannot stand alone, and what to do instead.
 _NOT_COPIED: Final = {
@@ -208,6 +209,8 @@ def _check_original(job: dict[str, Any], discard: bool | None) -> None:
         reasons.append(f"still {job['status']}; cancel it first, or change it with `jobs set`")
     if not job.keys() & {"payload", "payload_ref"}:
         reasons.append("in a private queue; use a token with the operate scope")
+    if has_mask(job["target"]):
+        reasons.append(MASKED_TARGET)
     if discard and job["status"] != "DEAD":
         reasons.append(f"{job['status']}, and --discard deletes only a DEAD job")
     if reasons:

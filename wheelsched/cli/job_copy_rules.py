@@ -12,6 +12,7 @@ from wheelsched.core import ids
 from wheelsched.core.celery_jobs import without_envelope
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.json_lone_surrogates import decode_with_halves
+from wheelsched.core.target_secrets import MASKED_TARGET, has_mask
 
 DEFAULT_KEY: Final = "copy"
 # A job in one of these statuses has done its work, or may be doing it. It is copied only if `--status` names that status.
@@ -77,7 +78,7 @@ class CopyRules:
             return reason
         if "payload" not in job and "payload_ref" not in job:
             return "in a private queue; use a token with the operate scope"
-        return None
+        return MASKED_TARGET if has_mask(job["target"]) else None
 
     def request(self, job: OriginalJob, due_at: str) -> bytes:
         """Return the batch item that creates a job's copy. It lacks the `payload_ref`, because a blob must be uploaded again."""

@@ -14,12 +14,14 @@ from wheelsched.cli.options import CommandContext
 from wheelsched.core import exact_json
 from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound
 from wheelsched.core.schemas.schedules import Schedule, ScheduleCreate
+from wheelsched.core.target_secrets import has_mask
 from wheelsched.core.text_files import FILE_BYTES_MAX, MIB
 
 Document = dict[str, Any]
 
 _NOT_SENT: Final = {*Schedule.__struct_encode_fields__, "blobs"} - {*ScheduleCreate.__struct_encode_fields__}
 _HIDDEN: Final = "its payload and its callback's query and headers are hidden, because its queue is private; list it with the operate scope"
+_MASKED: Final = "its callback's query and headers are hidden; list it with the operate scope"
 _STRING_OR_SPACE: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")| ')
 _NAMES_SHOWN: Final = 10
 
@@ -28,8 +30,8 @@ def print_export(session: CommandContext, schedules: Iterable[Document]) -> None
     """Print schedules with their blobs. Print nothing and raise if they could not all be stored again, so that nobody relies on that."""
     exported, problems, size = [], [], 0
     for schedule in schedules:
-        if _is_hidden(schedule):
-            problems.append(f"{schedule['name']}: {_HIDDEN}")
+        if hidden := _hidden_part(schedule):
+            problems.append(f"{schedule['name']}: {hidden}")
         try:
             blobs = {part["payload_ref"]: session.client.get_blob(part["payload_ref"]) for part in parts_with_blobs(schedule)}
         except (Forbidden, NotFound) as error:
@@ -60,17 +62,24 @@ def is_printed(item: Document) -> bool:
     return "schedule_id" in item
 
 
-def _is_hidden(schedule: Document) -> bool:
+def _hidden_part(schedule: Document) -> str:
+    """Say what a printed schedule lacks because its reader's token could not see it. Return an empty string if it is whole."""
     # A visible template always has one of these, even if its payload is null.
-    return not schedule["job_template"].keys() & {"payload", "payload_ref"}
+    if not schedule["job_template"].keys() & {"payload", "payload_ref"}:
+        return _HIDDEN
+    return _MASKED if any(has_mask(part.get("target")) for part in _parts(schedule)) else ""
 
 
 def parts_with_blobs(schedule: Document) -> Iterator[Document]:
     """Yield the schedule's template and those of its flow's tasks that have a `payload_ref`. The schedule may still be invalid."""
+    return (part for part in _parts(schedule) if isinstance(part.get("payload_ref"), str))
+
+
+def _parts(schedule: Document) -> Iterator[Document]:
     template = schedule["job_template"]
     tasks = template.get("tasks")
     for part in (template, *(tasks.values() if isinstance(tasks, dict) else ())):
-        if isinstance(part, dict) and isinstance(part.get("payload_ref"), str):
+        if isinstance(part, dict):
             yield part
 
 
@@ -96,8 +105,8 @@ class ExportedSchedule:
         """Raise `InvalidRequest` if storing the schedule would not reproduce it."""
         if not isinstance(schedule.get("job_template"), dict):
             raise InvalidRequest("it has no job_template")
-        if _is_hidden(schedule):
-            raise InvalidRequest(_HIDDEN)
+        if hidden := _hidden_part(schedule):
+            raise InvalidRequest(hidden)
         try:
             blobs = {ref: base64.b64decode(text, validate=True) for ref, text in schedule.get("blobs", {}).items()}
         except (AttributeError, TypeError, ValueError):

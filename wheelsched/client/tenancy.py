@@ -81,7 +81,7 @@ class Tokens:
 
         Args:
             name: A name for the token, shown in the audit log.
-            scopes: Its permissions: any of `read`, `produce`, `work`, `operate` and `admin`.
+            scopes: Its permissions: any of `read`, `produce`, `work`, `operate`, `admin` and, for a cluster token, `monitor`.
             queues: Restricts the token to these queues.
             expires_at: When the token expires. The default is never.
             tenant: The tenant that the token belongs to. None creates a cluster token.

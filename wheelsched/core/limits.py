@@ -52,6 +52,7 @@ URL_LENGTH_MAX = 2_048
 SINKS_MAX = 1_000  # per tenant
 FILTER_NAMES_MAX = 100  # queues in the filter of a sink or feed reader
 TARGET_HEADERS_MAX, TARGET_HEADERS_BYTES_MAX = 32, 8 * 1024
+CALLBACK_BODY_KEPT_BYTES_MAX = 4 * 1024  # how much of a receiver's response is stored with the job
 CACHED_TARGET_BYTES_MAX = 16 * 1024  # a larger target has a long text body, and caches do not keep it
 RETRY_ON_MAX = 20
 CALL_TIMEOUT_S_DEFAULT = 30  # the default timeout of a job with an HTTP target

@@ -341,9 +341,8 @@ class AuthSettings(_Section, frozen=True):
     )
     admin_token_file: Annotated[str, _doc("File of tokens with full access, one per line. Required if mode is token.")] = ""
     strict_queues: Annotated[
-        bool,
-        _doc("Stop a token that is restricted to queues from causing or ending work in others, through a flow, a schedule or a lease."),
-    ] = False
+        bool, _doc("Keep a token within its queues. Turn this off only for a rolling upgrade from a release before 0.9.0.")
+    ] = True
 
 
 class Settings(_Section, frozen=True):

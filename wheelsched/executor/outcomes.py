@@ -13,13 +13,12 @@ import msgspec
 from msgspec.structs import asdict
 
 from wheelsched.client import Completion
-from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
+from wheelsched.core.limits import BACKOFF_S_MAX, CALLBACK_BODY_KEPT_BYTES_MAX, ERROR_BYTES_MAX
 from wheelsched.core.schemas.executor import Endpoint
 
 # A response is read to its end, because closing the connection would stop the handler. A longer one than this fails the attempt.
 BODY_BYTES_MAX: Final = 64 * 1024 * 1024
-# How much of the body is stored with the job.
-KEPT_BYTES_MAX: Final = 4 * 1024
+KEPT_BYTES_MAX: Final = CALLBACK_BODY_KEPT_BYTES_MAX
 
 Trouble: TypeAlias = Literal[
     "timeout",

@@ -14,7 +14,14 @@ from msgspec.structs import replace
 from multidict import CIMultiDict
 from yarl import URL
 
-from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, NO_TOKEN, OutgoingWebhookRequest, origin_of, path_pattern_of
+from wheelsched.core.schemas.callbacks import (
+    METHODS_WITHOUT_BODY,
+    NO_TOKEN,
+    OutgoingWebhookRequest,
+    StoredCallbackTarget,
+    origin_of,
+    path_pattern_of,
+)
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
@@ -31,7 +38,7 @@ from wheelsched.executor.destinations import Destination, destination_of
 from wheelsched.executor.exchange import HttpExchanger
 from wheelsched.executor.failures import failure_of, refusal_of
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError
-from wheelsched.executor.masking import mask_secrets, secrets_to_mask
+from wheelsched.executor.masking import is_success, mask_secrets, secrets_to_mask
 from wheelsched.executor.oauth import OAuthTokenCache, TokenKey
 from wheelsched.executor.oauth_clients import OAuthClient
 from wheelsched.executor.oauth_responses import TOKEN_REQUEST_S, TOKEN_RESPONSE_BYTES_MAX
@@ -172,7 +179,8 @@ class CallbackSender:
                 raise BlobStoreDown from None
             result = failure_of(error, progress, job.timeout_s, job)
             without_frames(error)
-        return self._mask(result, progress) if progress.token or progress.secret_headers or self._proxy.password else result
+        is_safe = is_success(result) and not progress.token and not self._proxy.password
+        return result if is_safe else self._mask(result, progress, job.target)
 
     async def _call(self, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
         place = destination_of(job.target.url)
@@ -250,11 +258,14 @@ class CallbackSender:
             return self._mask(failure, progress)
 
     def _mask(
-        self, result: CallbackHttpResponse | CallbackTransportFailure, progress: HttpRequestProgress
+        self,
+        result: CallbackHttpResponse | CallbackTransportFailure,
+        progress: HttpRequestProgress,
+        target: StoredCallbackTarget | None = None,
     ) -> CallbackHttpResponse | CallbackTransportFailure:
         # The bare password may be an ordinary word, so it is left alone in what a receiver wrote.
         is_from_proxy = result.is_unsent if isinstance(result, CallbackTransportFailure) else result.hint == _PROXY_HINT
-        secrets = secrets_to_mask(progress.secret_headers, result)
+        secrets = secrets_to_mask(progress.secret_headers, target, result)
         return mask_secrets(
             result, progress.token, *secrets, self._proxy.encoded_credentials, self._proxy.password if is_from_proxy else ""
         )

@@ -39,6 +39,7 @@ class Scope(IntFlag):
     READ = 4
     OPERATE = 8
     ADMIN = 16
+    MONITOR = 32  # since format 8
 
 
 def scope_name(scope: Scope) -> str:

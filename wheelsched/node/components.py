@@ -39,6 +39,7 @@ from wheelsched.services.backlog_loading import BacklogLoading
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.backup.detached import DetachedBackups
+from wheelsched.services.blobs.access import BlobAccess
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.broadcasts.service import BroadcastService
@@ -207,6 +208,7 @@ class NodeComponents:
         self.children = ChildLister(store, replicas, jobs, leaders)
         self.lease_access = LeaseAccess(replicas, jobs, leaders)
         self.linked_jobs = LinkedJobs(store, jobs, leaders)
+        self.blob_access = BlobAccess(store, replicas, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(dispatcher.leases, leaders, clock)
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)

@@ -404,11 +404,11 @@ async def test_a_flows_payload_is_no_way_into_other_queues_or_out_of_a_private_o
         limited, reader = await callers.token("produce", "operate", queues=["billing"]), await callers.token("read")
         await callers.ok("PUT", "/v1/queues/billing", {"private": True}, tenant="acme")
         await callers.ok("PUT", "/v1/schedules/s", {"job_template": TEMPLATE | {"payload": "hush"}}, tenant="acme")
-        path = "/v1/jobs/" + (await callers.ok("POST", "/v1/schedules/s/runs", {"delay_s": 5}, token=limited))["job_id"]
+        path = "/v1/jobs/" + (await callers.ok("POST", "/v1/schedules/s/runs", {"delay_s": 5}, tenant="acme"))["job_id"]
         assert (await callers.call("POST", "/v1/schedules/s/runs", {"payload": 1}, token=limited)).status == 403
         assert (await callers.call("PATCH", "/v1/schedules/s", {"job_template": TEMPLATE}, token=limited)).status == 403
         assert (await callers.call("PATCH", path, {"payload": 1}, token=limited)).status == 403
-        task = (await callers.ok("POST", f"{path}:run", token=limited))["tasks"]["rollup"]["job_id"]
+        task = (await callers.ok("POST", f"{path}:run", tenant="acme"))["tasks"]["rollup"]["job_id"]
         for path in ("/v1/jobs", f"/v1/jobs/{task}", f"/v1/jobs/{task}/payload"):
             assert "hush" in (await callers.call("GET", path, tenant="acme")).text
             assert "hush" not in (await callers.call("GET", path, token=reader)).text

@@ -26,7 +26,7 @@ LARGE = "é" * 50_000
 async def node(tmp_path, monkeypatch):
     monkeypatch.setattr("wheelsched.services.blobs.service.SHARED_GRACE_MS", 0)
     (tmp_path / "admin").write_text(ADMIN)
-    auth = {"mode": "token", "admin_token_file": str(tmp_path / "admin"), "strict_queues": True}
+    auth = {"mode": "token", "admin_token_file": str(tmp_path / "admin")}
     async with open_test_node(serve=True, settings={"auth": auth, "blobs": {"url": store_url(tmp_path / "blobs")}}) as opened:
         yield opened
 

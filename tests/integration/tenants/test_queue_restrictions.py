@@ -1,101 +1,19 @@
 """Calls every route with tokens that lack the queue `payments`, and looks for that queue's data and for changes to its jobs.
 
-The requests are derived from the route table. A route whose body or parameters are new gets an empty body and a placeholder, and if it
-admits restricted tokens but rejects all such requests as invalid, the test asks for a sample.
+If a route admits restricted tokens but rejects all of `every_route.py`'s requests as invalid, the test asks for a sample.
 """
 
 from __future__ import annotations
 
-import re
 from itertools import product
-from urllib.parse import urlencode
 
 import pytest
 
-from tests.integration.tenants.two_queues import FLOW, MARKER, SEARCHED, TwoQueues, open_cluster
+from tests.integration.tenants.every_route import requests_to
+from tests.integration.tenants.two_queues import MARKER, SEARCHED, TwoQueues, open_cluster
 from wheelsched.api.routes import ROUTES
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
-
-QUEUES = ("orders", "payments")
-STATED_LIMITS = {"GET /v1/blobs/{payload_ref}"}  # Blobs belong to the tenant.
-
-
-def values_of(team):
-    """Return the values to try for each parameter of a path or a query."""
-    job_ids = sorted(set(team.jobs.values()))
-    return {
-        "job_id": job_ids,
-        "lease_token": team.leases,
-        "queue": QUEUES,
-        "channel": QUEUES,
-        "schedule": team.schedules,
-        "payload_ref": [team.blob],
-        "tenant": [team.tenant],
-        "parent": [team.jobs[name] for name in ("our nested parent", "their parent")],
-        "text": [job_id[-12:] for job_id in job_ids],
-        "payload": [SEARCHED],
-        "error": [SEARCHED],
-        "recent": [5],
-    }
-
-
-def bodies_of(team):
-    """Return the bodies to try for each type of request. They aim at the work in `payments`, directly and through `orders`."""
-    job_ids, log = list(team.jobs.values()), [{"message": "mine"}]
-    ours = {"queue": "orders"}
-    jobs = [ours, FLOW | {"payload": 1, "tasks": {"pay": {"queue": "payments"}}}, {"queue": "payments"}]
-    jobs += [ours | {"parent": team.jobs["their parent"]}]
-    jobs += [ours | {"job_key": key, "on_conflict": policy} for key in ("flow", "parent") for policy in ("keep", "replace")]
-    filters = [{"queue": queue} | text for queue in QUEUES for text in ({"payload": SEARCHED}, {"error": SEARCHED}, {})]
-    selections = [{"job_ids": job_ids}, *({"filter": each} for each in (*filters, {"job_keys": ["flow", "parent"]}))]
-    bulk = [*(each | {"dry_run": True, "preview": True} for each in selections), *selections]
-    dead = [{"all": True, "error_contains": SEARCHED}, {"job_ids": job_ids}, {"all": True}]
-    outcome = {"outcome": "fatal_failure", "error": "mine", "log": log}
-    completions = {"completions": [{"token": lease, **outcome} for lease in team.leases]}
-    schedule = {"cron": "* * * * *", "job_template": ours}
-    schedules = [schedule | {"name": name} for name in team.schedules]
-    return {
-        "JobCreate": jobs,
-        "JobBatch": [{"jobs": jobs}],
-        "JobPatch": [{"payload": 1}, {"priority": "bulk"}],
-        "FlowClear": [{"tasks": ["pay"]}, {}],
-        "DiscardRequest": [{"finished": True}],
-        "BulkRequest": bulk,
-        "BulkRedrive": bulk,
-        "BulkDiscard": [each | {"finished": True} for each in bulk],
-        "DeadRedrive": dead,
-        "DeadSelection": dead,
-        "ClaimRequest": [completions | {"max": 10}],
-        "ClaimMany": [completions | {"queues": [queue], "max": 10} for queue in QUEUES],
-        "ClaimAbandonment": [{"claim_id": "0" * 16}],
-        "Heartbeat": [{"progress": 1, "log": log}],
-        "HeartbeatBatch": [{"heartbeats": [{"token": lease, "progress": 1, "log": log} for lease in team.leases]}],
-        "AcknowledgementBatch": [{"acknowledgements": [{"token": lease} for lease in team.leases], **completions}],
-        "CheckpointRequest": [{"state": 1}],
-        "Completion": [outcome],
-        "CompletionBatch": [completions],
-        "ScheduleCreate": schedules,
-        "ScheduleBatch": [{"schedules": schedules}],
-        "SchedulePut": [schedule],
-        "SchedulePatch": [{"cron": "* * * * *"}],
-        "SchedulePreview": schedules,
-        "BackfillRequest": [{"from": "2020-01-01T00:00:00Z", "to": "2021-01-01T00:00:00Z"}],
-        "BroadcastBatch": [{"messages": [{"channel": queue, "payload": 1}]} for queue in QUEUES],
-    }
-
-
-def requests_to(route, team):
-    """Yield the path and the body of each request to send to a route."""
-    values = values_of(team)
-    (name,) = re.findall(r"\{(\w+)\}", route.path) or [""]
-    paths = [route.path.replace(f"{{{name}}}", value) for value in values.get(name, ["1"])]
-    queries = [{}, *({each.name: value} for each in route.query for value in values.get(each.name, each.schema.get("enum", ())))]
-    if any(each.name == "queue" for each in route.query):
-        queries += [{"queue": "orders"} | query for query in queries if "queue" not in query]
-    bodies = [None] if route.body is None else bodies_of(team).get(route.body.__name__, [{}])
-    for path, query, body in product(paths, queries, bodies):
-        yield f"{path}?{urlencode(query)}" if query else path, body
 
 
 def finds_something(called):
@@ -115,7 +33,8 @@ async def call_every_route(cluster):
             called = await team.call(route.method, path, body, token)
             assert called.status < 500, (path, body, called)
             is_search = SEARCHED in f"{path} {body}"
-            if MARKER in called.text + called.headers or (is_search and finds_something(called)):
+            has_blob = called.status < 300 and f'"payload_ref":"{team.blob}"' in called.text
+            if MARKER in called.text + called.headers or has_blob or (is_search and finds_something(called)):
                 revealing[name] = called
             if token is tokens[-1]:
                 statuses.add(called.status)
@@ -128,11 +47,11 @@ async def call_every_route(cluster):
     return revealing, changing
 
 
-async def test_no_route_reveals_another_queue_and_by_default_actions_are_allowed(tmp_path):
-    async with open_cluster(tmp_path, 1, strict=False) as cluster:
+async def test_without_strict_queues_the_pass_notices_blobs_and_changes(tmp_path):
+    async with open_cluster(tmp_path, 1, strict_queues=False) as cluster:
         revealing, changing = await call_every_route(cluster)
-    assert revealing.keys() == STATED_LIMITS, revealing
-    # These also show that the pass would notice each kind of change.
+    attaching = ("POST /v1/jobs", "POST /v1/jobs:batch", "PATCH /v1/jobs/{job_id}", "PUT /v1/schedules/{schedule}")
+    assert revealing.keys() == {"GET /v1/blobs/{payload_ref}", "POST /v1/schedules/{schedule}/runs", *attaching}, revealing
     assert changing >= {
         *(f"POST /v1/jobs{suffix}" for suffix in ("", ":batch", ":cancel", ":run", ":redrive")),
         *(f"POST /v1/jobs/{{job_id}}:{verb}" for verb in ("run", "redrive", "clear")),
@@ -149,8 +68,8 @@ async def test_no_route_reveals_another_queue_and_by_default_actions_are_allowed
 
 
 @pytest.mark.parametrize("node_count", [1, 3])
-async def test_with_strict_queues_no_route_changes_another_queues_work(tmp_path, node_count):
-    async with open_cluster(tmp_path, node_count, strict=True) as cluster:
+async def test_by_default_no_route_reveals_or_changes_another_queues_work(tmp_path, node_count):
+    async with open_cluster(tmp_path, node_count) as cluster:
         revealing, changing = await call_every_route(cluster)
-    assert revealing.keys() <= STATED_LIMITS, revealing
+    assert not revealing
     assert not changing

@@ -14,7 +14,7 @@ from wheelsched.worker.payloads.schema import Schema
 async def clients(tmp_path):
     """Yield an admin's client, and one that is restricted to the queues `shop-*`."""
     (tmp_path / "admin").write_text(ADMIN)
-    auth = {"mode": "token", "admin_token_file": str(tmp_path / "admin"), "strict_queues": True}
+    auth = {"mode": "token", "admin_token_file": str(tmp_path / "admin")}
     async with open_test_node(serve=True, settings={"auth": auth}) as node, AsyncClient(node.url, token=ADMIN) as admin:
         created = await admin.tokens.create("shop", scopes=["work", "read"], queues=["shop-*"])
         async with AsyncClient(node.url, token=created.token) as restricted:

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def test_a_token_for_all_of_a_flows_queues_sees_and_controls_it(tmp_path):
-    async with open_cluster(tmp_path, 3, strict=True) as cluster:
+    async with open_cluster(tmp_path, 3) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()
         token, flow = await team.token("orders", "pay*"), f"/v1/jobs/{team.jobs['dead flow']}"
         assert TEXT in (await team.ok("GET", flow, token=token))["last_error"]["message"]
@@ -27,7 +27,7 @@ async def test_a_token_for_all_of_a_flows_queues_sees_and_controls_it(tmp_path):
 
 
 async def test_a_summary_of_dead_letters_is_not_shared_with_a_narrower_token(tmp_path):
-    async with open_cluster(tmp_path, 1, strict=False) as cluster:
+    async with open_cluster(tmp_path, 1) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()
         narrow, path = await team.token("orders"), "/v1/dead-letters?queue=orders"
         (whole,) = [group for group in (await team.ok("GET", path))["groups"] if MARKER in group["error"]]
@@ -38,7 +38,7 @@ async def test_a_summary_of_dead_letters_is_not_shared_with_a_narrower_token(tmp
 
 
 async def test_a_lease_shows_a_worker_no_more_than_its_token_may_see(tmp_path):
-    async with open_cluster(tmp_path, 1, strict=False) as cluster:
+    async with open_cluster(tmp_path, 1) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()
         token, lease = await team.token("orders", scopes=["work"]), {"Wheelsched-Lease": team.leases[0]}
         responses = [await team.call("GET", f"/v1/jobs/{job_id}", token=token, headers=lease) for job_id in team.jobs.values()]
@@ -47,7 +47,7 @@ async def test_a_lease_shows_a_worker_no_more_than_its_token_may_see(tmp_path):
 
 
 async def test_a_step_shows_the_payload_that_it_inherits_and_its_worker_continues_the_flow(tmp_path):
-    async with open_cluster(tmp_path, 3, strict=True) as cluster:
+    async with open_cluster(tmp_path, 3) as cluster:
         team = await TwoQueues(cluster).open()
         await team.create("flow", {"queue": "payments", "payload": TEXT, "tasks": {"orders": {}, "payments": {"after": ["orders"]}}})
         token = await team.token("orders")
@@ -58,7 +58,7 @@ async def test_a_step_shows_the_payload_that_it_inherits_and_its_worker_continue
 
 
 async def test_a_repeated_create_does_not_show_a_schedule_that_has_moved_to_another_queue(tmp_path):
-    async with open_cluster(tmp_path, 1, strict=False) as cluster:
+    async with open_cluster(tmp_path, 1) as cluster:
         team = await TwoQueues(cluster).open()
         body = {"name": "daily", "cron": "0 0 * * *", "job_template": {"queue": "orders"}}
         request = ("POST", "/v1/schedules", body, await team.token("orders"), {"Idempotency-Key": "first"})
@@ -68,12 +68,12 @@ async def test_a_repeated_create_does_not_show_a_schedule_that_has_moved_to_anot
         assert called.status == 409 and MARKER not in called.text
 
 
-async def test_a_rejection_names_the_setting_and_spares_the_other_items(tmp_path):
-    async with open_cluster(tmp_path, 3, strict=True) as cluster:
+async def test_a_rejection_names_the_remedy_and_spares_the_other_items(tmp_path):
+    async with open_cluster(tmp_path, 3) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()
         token, lease = await team.token("orders"), await team.claim("own", "orders")
         called = await team.call("POST", f"/v1/jobs/{team.jobs['succeeded flow']}:clear", {"tasks": ["pay"]}, token)
-        assert called.status == 403 and "auth.strict_queues" in called.json["detail"]
+        assert called.status == 403 and "a token for all the queues" in called.json["detail"]
         assert (await team.call("DELETE", f"/v1/jobs/{team.jobs['their flow']}", token=token)).status == 404
         leases = [{"token": each} for each in (team.leases[0], lease, format_token(bytes(16), 1, 1))]
         for verb, field in (("heartbeat", "heartbeats"), ("acknowledge", "acknowledgements"), ("complete", "completions")):
@@ -86,7 +86,7 @@ async def test_a_rejection_names_the_setting_and_spares_the_other_items(tmp_path
 
 
 async def test_the_setting_of_the_node_that_receives_a_request_decides(tmp_path):
-    async with open_cluster(tmp_path, 3, strict=False) as cluster:
+    async with open_cluster(tmp_path, 3, strict_queues=False) as cluster:
         team = await TwoQueues(cluster).open()
         token, (strict_id, lenient_id, _) = await team.token("orders"), cluster.nodes
         node = cluster.face(strict_id)
@@ -101,7 +101,7 @@ async def test_the_setting_of_the_node_that_receives_a_request_decides(tmp_path)
 
 
 async def test_a_leader_that_does_not_respond_fails_only_its_own_leases(tmp_path):
-    async with open_cluster(tmp_path, 3, strict=True) as cluster:
+    async with open_cluster(tmp_path, 3) as cluster:
         team = await TwoQueues(cluster).open()
         token, job_id = await team.token("orders"), await team.create("own", {"queue": "orders"})
         lease, group_count = await team.claim("own", "orders"), cluster.face(team.node_ids[0]).leaders.group_count
@@ -120,7 +120,7 @@ async def test_a_leader_that_does_not_respond_fails_only_its_own_leases(tmp_path
 
 async def test_a_parent_can_be_cancelled_if_its_children_can_be_checked(tmp_path, monkeypatch):
     monkeypatch.setattr(linked_jobs, "CHILDREN_CHECKED_MAX", 150)
-    async with open_cluster(tmp_path, 1, strict=True) as cluster:
+    async with open_cluster(tmp_path, 1) as cluster:
         team = await TwoQueues(cluster).open()
         token = await team.token("orders")
         for queues, cause in (
@@ -133,3 +133,28 @@ async def test_a_parent_can_be_cancelled_if_its_children_can_be_checked(tmp_path
             await team.ok("POST", f"/v1/jobs/{parent}:close", token=token)
             called = await team.call("DELETE", f"/v1/jobs/{parent}", token=token)
             assert called.status == (403 if cause else 200) and cause in called.text
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+async def test_a_blob_is_open_until_it_is_used_and_then_only_to_the_queues_that_use_it(tmp_path, node_count):
+    def uses(blob):
+        later, mixed = {"delay_s": 9_000}, {"mail": {}, "pay": {"queue": "payments", "after": ["mail"], **blob}}
+        yield "POST", "/v1/jobs", {"queue": "payments", **later, **blob}
+        yield "POST", "/v1/jobs", {"queue": "payments", **later, **blob, "tasks": {"payments": {}}}
+        yield "POST", "/v1/jobs", {"queue": "orders", **later, "tasks": mixed}
+        yield "PUT", "/v1/schedules/plain", {"job_template": {"queue": "payments", **blob}}
+        yield "PUT", "/v1/schedules/flow", {"job_template": {"queue": "orders", "tasks": mixed}}
+
+    async def statuses(blob):
+        return [(await team.call("GET", f"/v1/blobs/{blob['payload_ref']}", token=token)).status for token in tokens]
+
+    async with open_cluster(tmp_path, node_count) as cluster:
+        team = await TwoQueues(cluster).open()
+        tokens = [await team.token(queue) for queue in ("orders", "payments")]
+        for number in range(len(list(uses({})))):
+            blob = {"payload_ref": (await team.ok("POST", "/v1/blobs", TEXT, tokens[1]))["payload_ref"]}
+            assert await statuses(blob) == [200, 200]
+            await team.ok(*list(uses(blob))[number])
+            assert await statuses(blob) == [404, 200], number
+            await team.create("shared", {"queue": "orders", **blob})
+            assert await statuses(blob) == [200, 200], number

@@ -57,6 +57,7 @@ async def everybody(callers: Callers) -> dict[str, tuple[str | None, bool, froze
         includes = frozenset(SCOPES if scope == "admin" else (scope,)) | {"any"}
         kinds[f"tenant, {scope}"] = await callers.token(scope), False, includes
         kinds[f"cluster, {scope}"] = await callers.token(scope, tenant=None), True, includes
+    kinds["cluster, monitor"] = await callers.token("monitor", tenant=None), True, frozenset({"any", "monitor"})
     await callers.ok("DELETE", f"/v1/tokens/{token_id}")
     await callers.node.advance(s=86_400)
     return kinds
@@ -74,6 +75,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token
                 called = await callers.call(route.method, path_of(route), body, token=token)
                 either = {"work"} if route.tag == "broadcasts" or route.path == "/v1/demand" else set()
+                either |= {"read", "admin"} if route.level is RouteAccessLevel.NODE else set()
                 is_let_in = route.scope is None or (
                     {scope_name(route.scope), *either} & scopes
                     and (is_cluster or route.level in (RouteAccessLevel.TENANT, RouteAccessLevel.EITHER))
@@ -90,7 +92,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
     assert not wrong, "\n".join(wrong)
     with capsys.disabled():
         print(f" {cells} cells", end="")
-    assert cells == len(ROUTES) * 17
+    assert cells == len(ROUTES) * 18
 
 
 async def by_one_with_queues(callers: Callers, wrong: list[str]) -> int:

@@ -31,11 +31,13 @@ _tenant_numbers = count()
 
 
 @asynccontextmanager
-async def open_cluster(folder, node_count, *, strict):
+async def open_cluster(folder, node_count, **auth):
     (folder / "admin").write_text(ADMIN)
-    auth = {"mode": "token", "admin_token_file": str(folder / "admin"), "strict_queues": strict}
+    auth |= {"mode": "token", "admin_token_file": str(folder / "admin")}
     async with open_test_cluster(node_count, auth=auth) as cluster:
         await cluster.wait_for_format(NEWEST_FORMAT)
+        for node in cluster.nodes:
+            cluster.face(node).blobs.objects = None  # The simulated nodes then share their blobs, in the replicated store.
         yield cluster
 
 
@@ -92,8 +94,7 @@ class TwoQueues:
         await self._add_schedules()
         await self._add_unfinished_jobs()
         self.blob = (await self.ok("POST", "/v1/blobs", TEXT))["payload_ref"]
-        if len(self.node_ids) == 1:  # The simulated nodes do not share their blobs.
-            await self.create("large", {"queue": "payments", "delay_s": 9_000, "payload_ref": self.blob})
+        await self.create("large", {"queue": "payments", "delay_s": 9_000, "payload_ref": self.blob})
         await self.ok("POST", "/v1/broadcasts", {"messages": [{"channel": "payments", "payload": TEXT}]})
         await self.ok("POST", "/v1/queues/payments:pause", {"note": TEXT})
         return self
@@ -127,6 +128,7 @@ class TwoQueues:
         await self.create("running flow", FLOW)
         self.leases.append(await self.claim("running step"))
         await self.create("waiting flow", FLOW | {"delay_s": 9_000, "job_key": "flow"})
+        await self.create("our waiting job", {"queue": "orders", "delay_s": 9_000})
         await self.create("callback", {"queue": "payments", "delay_s": 9_000, **CALLBACK})
         parent = await self.create("our parent", {"queue": "orders", "wait_for_children": True, "job_key": "parent"})
         nested = await self.create("our nested parent", {"queue": "orders", "wait_for_children": True, "parent": parent})

@@ -128,7 +128,7 @@ async def _parse_unusual(node: Node, request: Request, group: JobGroup, drafts: 
         if len(drafts) > 1 and (count % ITEMS_AT_ONCE == 0 or len(body) > _LARGE_ITEM_BYTES or b'"tasks"' in body):
             await asyncio.sleep(0)
     if specs_with_blobs:
-        errors = await blob_ref_checks.errors_by_spec(node, request.tenant, list(specs_with_blobs.values()))
+        errors = await blob_ref_checks.errors_by_spec(node, request, list(specs_with_blobs.values()))
         reject_items(drafts, {index: errors[spec] for index, spec in specs_with_blobs.items() if spec in errors})
 
 

@@ -2,6 +2,9 @@
 
 A flow's content is hidden in the same way from a token that lacks the queue of one of its tasks, whatever its scopes.
 
+Without `operate`, a caller sees no callback's query or plain headers, in any queue. Without `read`, it sees no content that it did not
+send, unless it holds a lease.
+
 A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """
 
@@ -9,13 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw, json
 
 from wheelsched.api.codec import content, responses
 from wheelsched.api.context.request import Request, Response
-from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
+from wheelsched.core.attempt_headers import LEASE_HEADER
+from wheelsched.core.limits import CALLBACK_BODY_KEPT_BYTES_MAX, PAYLOAD_PREVIEW_BYTES
+from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.jobs import Job
 from wheelsched.core.schemas.schedules import Schedule
+from wheelsched.core.target_secrets import mask_echoes, target_secrets
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobSpec, decode_spec
 from wheelsched.model.states import LEASED
@@ -26,12 +32,18 @@ from wheelsched.services.events.cloudevents import FeedEvent
 from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.result_types import JobRecord, ScheduleRecord
 
-_OPERATE = int(Scope.OPERATE)
+_CHARACTER_BYTES_MAX = 4
+_OPERATE, _READ = int(Scope.OPERATE), int(Scope.READ)
 
 
 def sees_all(request: Request) -> bool:
     """Return whether the caller has the `operate` scope, which may read private queues."""
     return bool(request.caller.scopes & _OPERATE)
+
+
+def may_read(request: Request) -> bool:
+    """Return whether the caller has the `read` scope or a lease in its place, which `api/lease_scope.py` has verified for every GET."""
+    return bool(request.caller.scopes & _READ) or (request.method == "GET" and LEASE_HEADER in request.headers)
 
 
 def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
@@ -78,13 +90,16 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     The views `basic` and `preview` omit the large fields for any caller, and `preview` adds the start of the payload.
     """
     rendered = responses.job(record)
-    is_hidden = hides(node, request, record.state.queue, record.spec)
+    is_hidden = not may_read(request) or hides(node, request, record.state.queue, record.spec)
+    if record.spec.target and (is_hidden or view != "full" or not sees_all(request)):
+        has_content = view == "full" and not is_hidden
+        rendered.target = responses.target_of(record.spec, has_content=has_content, is_masked=is_hidden or not sees_all(request))
+        if has_content and record.result:
+            rendered.result = Raw(result(request, record))
     if is_hidden or view != "full":
         for name in content.JOB_FIELDS:
             setattr(rendered, name, UNSET)
         rendered.result_size = UNSET
-        if record.spec.target:
-            rendered.target = responses.target_of(record.spec, has_content=False, is_private=is_hidden)
         if is_hidden:
             rendered.payload_ref = UNSET
         elif record.error:
@@ -100,16 +115,35 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     return rendered
 
 
+def result(request: Request, record: JobRecord) -> bytes:
+    """Return a job's stored result. For a caller without `operate`, mask what a callback's receiver has echoed of the target."""
+    if not record.spec.target or not record.result or sees_all(request):
+        return record.result
+    target = decode_target(record.spec.target)
+    if not (secrets := target_secrets(target.url, target.headers, in_success=True)):
+        return record.result
+
+    def masked(text: str) -> str:
+        data = text.encode()
+        may_be_cut = len(data) > CALLBACK_BODY_KEPT_BYTES_MAX - _CHARACTER_BYTES_MAX
+        return mask_echoes(data, secrets, may_be_cut=may_be_cut).decode()
+
+    response = json.decode(record.result)
+    if not isinstance(response, dict):
+        return record.result
+    return json.encode({name: masked(value) if isinstance(value, str) else value for name, value in response.items()})
+
+
 def _preview(payload: bytes) -> str:
     """Return the start of a payload's JSON text, cut between characters. An ellipsis marks a cut."""
     return payload[:PAYLOAD_PREVIEW_BYTES].decode(errors="ignore") + "…" * (len(payload) > PAYLOAD_PREVIEW_BYTES)
 
 
-def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
+def schedule(node: Node, request: Request, record: ScheduleRecord, *, was_sent: bool = False) -> Schedule:
     """Render a schedule. If its jobs' content is hidden from the caller, omit the template's payload and callback body too.
 
-    A task in a queue that the token lacks shows only its place in the flow.
+    A task in a queue that the token lacks shows only its place in the flow. `was_sent` means that the template is the request's own.
     """
     definition = record.definition
-    is_hidden = hides(node, request, definition.queue, decode_spec(definition.spec))
-    return responses.schedule(record, has_content=not is_hidden, token_queues=request.caller.queues)
+    is_hidden = not (was_sent or may_read(request)) or hides(node, request, definition.queue, decode_spec(definition.spec))
+    return responses.schedule(record, responses.TemplateView(not is_hidden, is_hidden or not sees_all(request), request.caller.queues))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
@@ -25,6 +25,7 @@ from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPol
 from wheelsched.core.schemas.jobs import ChildrenInfo, Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
 from wheelsched.core.schemas.queues import LatenessInfo, PauseInfo, Queue
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.target_secrets import masked_headers, masked_query
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.blobs import result_blob
@@ -83,6 +84,23 @@ _RESULT_NOT_INCLUDED: Final = Raw(
     b'{"type":"ResultRefused","message":"the result is too large to include in the job; '
     b'read it with an SDK of 0.10.0 or later, or with GET /v1/jobs/{job_id}/result"}'
 )
+
+
+class TemplateView(NamedTuple):
+    """What to show of a schedule's job template.
+
+    Attributes:
+        has_content: Whether to include payloads and callbacks' bodies.
+        is_masked: Whether to hide callbacks' queries and plain headers.
+        token_queues: A flow's tasks outside these have only their queue and dependencies.
+    """
+
+    has_content: bool = True
+    is_masked: bool = False
+    token_queues: tuple[str, ...] | None = None
+
+
+WHOLE: Final = TemplateView()
 
 
 # --- jobs -----------------------------------------------------------------------------------------------------------------------
@@ -173,11 +191,11 @@ def _content(spec: JobSpec, payload: bytes) -> dict[str, Any]:
     return {"payload_ref": spec.payload_ref} if spec.payload_ref else {"payload": Raw(payload)}
 
 
-def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
+def _option_fields(spec: JobSpec, visible: TemplateView = WHOLE) -> dict[str, Any]:
     """Return the response fields for a job's options: timing, target, retry policy, timeouts and labels."""
     fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
-        "target": target_of(spec, has_content=has_content, is_private=not has_content) if spec.target else _TASK,
+        "target": target_of(spec, has_content=visible.has_content, is_masked=visible.is_masked) if spec.target else _TASK,
         "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms, spec.retry_for_ms),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
@@ -187,23 +205,21 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     return fields
 
 
-def target_of(spec: JobSpec, *, has_content: bool, is_private: bool) -> Raw:
+def target_of(spec: JobSpec, *, has_content: bool, is_masked: bool) -> Raw:
     """Return the JSON of a job's HTTP callback target. If `has_content` is False, omit its text body, as for a payload.
 
-    If `is_private` is True, hide the URL's query and the values of plain headers, which may be credentials.
+    If `is_masked` is True, hide the URL's query and the values of plain headers, which may be credentials.
     """
     show = _cached_target if len(spec.target) <= CACHED_TARGET_BYTES_MAX else _target
-    return show(spec.target, spec.timeout_ms, has_content, is_private)
+    return show(spec.target, spec.timeout_ms, has_content, is_masked)
 
 
-def _target(row: bytes, timeout_ms: int, has_content: bool, is_private: bool) -> Raw:
+def _target(row: bytes, timeout_ms: int, has_content: bool, is_masked: bool) -> Raw:
     """Render a stored HTTP target. Its `timeout_s` repeats the job's timeout."""
     target = decode_target(row)
     url, headers = target.url, target.headers
-    if is_private:
-        base, _, query = url.partition("?")
-        url = f"{base}?hidden" if query else url
-        headers = {name: "hidden" if isinstance(value, str) else value for name, value in headers.items()}
+    if is_masked:
+        url, headers = masked_query(url), masked_headers(headers)
     return Raw(
         encode(
             {
@@ -369,18 +385,15 @@ def lateness(quantiles: Quantiles | None) -> LatenessInfo:
 # --- schedules ------------------------------------------------------------------------------------------------------------------
 
 
-def schedule(record: ScheduleRecord, *, has_content: bool = True, token_queues: tuple[str, ...] | None = None) -> schedule_schemas.Schedule:
-    """Render a schedule. If `has_content` is False, omit the payload of its template, and hide the private parts of its callback.
-
-    A flow's tasks outside `token_queues` have only their queue and dependencies.
-    """
+def schedule(record: ScheduleRecord, visible: TemplateView = WHOLE) -> schedule_schemas.Schedule:
+    """Render a schedule. Handlers use `redaction.schedule`, which decides what is visible."""
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
     rendered = schedule_schemas.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
         words=record.words,
-        job_template=_template(definition, has_content, token_queues),
+        job_template=_template(definition, visible),
         jitter_s=to_seconds(definition.jitter_ms),
         missed_runs=schedule_schemas.MissedRunsInfo(
             policy=cast(MissedPolicy, MissedRunPolicy(definition.missed).name.lower()),
@@ -409,32 +422,30 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True, token_queues: 
     return rendered
 
 
-def _template(definition: Definition, has_content: bool, token_queues: tuple[str, ...] | None) -> schedule_schemas.JobTemplateInfo:
+def _template(definition: Definition, visible: TemplateView) -> schedule_schemas.JobTemplateInfo:
     spec = decode_spec(definition.spec)
-    content = _content(spec, definition.payload) if has_content else {}
-    options = _flow_option_fields(spec, has_content, token_queues) if spec.graph else _given_fields(spec, has_content)
+    content = _content(spec, definition.payload) if visible.has_content else {}
+    options = _flow_option_fields(spec, visible) if spec.graph else _given_fields(spec, visible)
     return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **options)
 
 
-def _given_fields(spec: JobSpec, has_content: bool) -> dict[str, Any]:
+def _given_fields(spec: JobSpec, visible: TemplateView) -> dict[str, Any]:
     """Return a template's options without a retry policy or timeout that nobody gave, so that storing it again does not fix them."""
     return {
-        name: value
-        for name, value in _option_fields(spec, has_content).items()
-        if name not in _DEFAULTED[spec.defaulted & ~DEFAULTED_KNOWN]
+        name: value for name, value in _option_fields(spec, visible).items() if name not in _DEFAULTED[spec.defaulted & ~DEFAULTED_KNOWN]
     }
 
 
-def _flow_option_fields(spec: JobSpec, has_content: bool, token_queues: tuple[str, ...] | None) -> dict[str, Any]:
+def _flow_option_fields(spec: JobSpec, visible: TemplateView) -> dict[str, Any]:
     graph = decode_graph(spec.graph)
     rendered = {}
     for task in graph.tasks:
-        if not covers(token_queues, task.queue):
+        if not covers(visible.token_queues, task.queue):
             rendered[task.name] = _in_graph(graph, task)
             continue
         own = decode_spec(task.spec)
-        fields = rendered[task.name] = _in_graph(graph, task) | _given_fields(own, has_content)
-        if has_content and (task.payload or own.payload_ref):
+        fields = rendered[task.name] = _in_graph(graph, task) | _given_fields(own, visible)
+        if visible.has_content and (task.payload or own.payload_ref):
             fields |= _content(own, task.payload)
         if task.priority != -1:
             fields["priority"] = PRIORITY_NAMES[task.priority]

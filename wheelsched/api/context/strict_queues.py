@@ -1,4 +1,4 @@
-"""Enforces `auth.strict_queues`: a restricted token may not cause or end work in another queue, through a flow, a schedule or a lease.
+"""Enforces `auth.strict_queues`: a restricted token may not reach another queue through a flow, a schedule, a lease or a blob.
 
 The node that receives a request runs these checks before it forwards anything, so only that node's setting counts. They come on top of
 those in `api/token_queue_scope.py`, which still report a job or schedule that is itself in another queue.
@@ -20,6 +20,7 @@ from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.model.commands import Create, CreateWithKey
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.node import Node
+from wheelsched.services.blobs.access import CHECKED_SINCE_FORMAT
 from wheelsched.services.linked_jobs import JobChange, LinkQuery
 
 # How long a group's leader may take to name a lease's queue. The other heartbeats of a batch wait meanwhile.
@@ -47,7 +48,14 @@ def applies(node: Node, request: Request) -> bool:
 
 
 def _forbidden(cause: str) -> Forbidden:
-    return Forbidden(f"{cause}, and auth.strict_queues is on; use a token for all the queues involved")
+    return Forbidden(f"{cause}; use a token for all the queues involved")
+
+
+async def may_use_blob(node: Node, request: Request, ref: str) -> bool:
+    """Return False if only queues that the token lacks use the blob."""
+    if not applies(node, request) or node.upgrade.format < CHECKED_SINCE_FORMAT:
+        return True
+    return await node.blob_access.allows(request.tenant, request.caller.queues or (), ref)
 
 
 def _query(request: Request, change: JobChange) -> LinkQuery:

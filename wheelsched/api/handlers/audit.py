@@ -13,6 +13,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.schemas.tenants import AuditActor, AuditEntry, AuditPage
+from wheelsched.core.target_secrets import MASK, masked_query
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.node import Node
 from wheelsched.services.tenants.audit import AuditFilter
@@ -21,6 +22,7 @@ _DETAIL_BYTES_MAX: Final = 2_048
 # A larger body is recorded only by its length, to avoid parsing it twice.
 _BODY_BYTES_MAX: Final = 64 * 1_024
 _HIDDEN: Final = frozenset({"payload", "headers", "body"})
+_URL_FIELDS: Final = ("url", "target")  # `targets:reset` accepts a whole URL
 _FILTER_LENGTH_MAX: Final = 255
 # More than the clock skew between nodes, and less than the time until a deleted tenant's name can be reused.
 _SKEW_MS: Final = 2_000
@@ -53,15 +55,17 @@ def _audited(body: Any) -> Any:
     kept = _without_secrets(body)
     if isinstance(body, dict):
         if "error_contains" in body:
-            kept["error_contains"] = "hidden"
+            kept["error_contains"] = MASK
         if isinstance(body.get("filter"), dict):
-            kept["filter"] |= {name: "hidden" for name in ("payload", "error") if name in body["filter"]}
+            kept["filter"] |= {name: MASK for name in ("payload", "error") if name in body["filter"]}
     return kept
 
 
-def _without_secrets(value: Any) -> Any:
+def _without_secrets(value: Any, field: str = "") -> Any:
     if isinstance(value, dict):
-        return {name: _without_secrets(item) for name, item in value.items() if name not in _HIDDEN}
+        return {name: _without_secrets(item, name) for name, item in value.items() if name not in _HIDDEN}
+    if isinstance(value, str) and field in _URL_FIELDS:
+        return masked_query(value)
     return [_without_secrets(item) for item in value] if isinstance(value, list) else value
 
 

@@ -40,5 +40,9 @@ async def with_blob(node: Node, tenant: str, ref: str, headers: tuple[bytes, ...
     """Return a response that streams the blob `ref`. Raise `NotFound` if the tenant has no such blob."""
     found = await node.blobs.open(tenant, ref)
     if found is None:
-        raise NotFound(f"blob {shown(ref)[1:-1]} not found")
+        raise missing(ref)
     return Response(200, b"", OCTETS, headers, download=found)
+
+
+def missing(ref: str) -> NotFound:
+    return NotFound(f"blob {shown(ref)[1:-1]} not found")

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
+from wheelsched.api.codec import content, fast_path, legacy_fingerprints, redaction, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, Draft, JobGroup, check_linked_jobs, open_batch, parse_jobs, reject_items
 from wheelsched.api.codec.idempotency import job_exists, key_of_job_error, reused_key_error
@@ -374,7 +374,9 @@ async def _created(node: Node, request: Request, draft: ValidatedJobCreate, repl
     if state is None:
         return await _existing_job(request, reply)
     if reply.replayed:
-        return await replayed_job(request, state.job_id)
+        response = await replayed_job(request, state.job_id)
+        add_sent_payload(request, response, draft.command.payload, draft.spec.spec.payload_ref)
+        return response
     # A job that is due on creation is reported as QUEUED, because a `Fire` in the same log entry queues it before this response is sent.
     now_ms, spec = state.created_at_ms, draft.spec.spec
     job = responses.job_of(state, responses.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
@@ -386,6 +388,13 @@ async def _created(node: Node, request: Request, draft: ValidatedJobCreate, repl
     if isinstance(draft.command, CreateWithKey) and draft.command.on_conflict >= OnConflict.REPLACE:
         job.replaced = [ids.format_job_id(job_id) for job_id in reply.others]
     return Response(201, encode(job), headers=(_location(job.job_id), responses.etag(job.version)))
+
+
+def add_sent_payload(request: Request, response: Response, payload: bytes, payload_ref: str) -> None:
+    """Add the request's own payload to a job that was read back for a caller without `read`, from whom the stored one is hidden."""
+    if not redaction.may_read(request):
+        sent = {"payload_ref": payload_ref} if payload_ref else {"payload": msgspec.Raw(payload)}
+        response.body = encode(decode_with_halves(_decode_members, response.body) | sent)
 
 
 async def _existing_job(request: Request, reply: Reply) -> Response:

@@ -77,7 +77,7 @@ async def payload(node: Node, request: Request) -> Response:
 
 
 async def result(node: Node, request: Request) -> Response:
-    stored = (await _readable_record(node, request)).result
+    stored = redaction.result(request, await _readable_record(node, request))
     blob = result_blob(stored)
     return _attachment(request, "result", stored) if blob is None else _attachment(request, "result", b"", blob.ref)
 

@@ -179,7 +179,7 @@ async def patch(node: Node, request: Request) -> Response:
     if "initial_backoff_ms" in command.spec_changes:
         command = replace(command, spec_changes=with_max_backoff(command.spec_changes, (await record_of(node, request, job_id)).spec))
     if command.payload_ref:
-        await blob_ref_checks.check_ref(node, request.tenant, command.payload_ref)
+        await blob_ref_checks.check_ref(node, request, command.payload_ref)
     if command.payload:
         await _check_storage_quota(node, request, job_id, command.payload)
     minute_max = node.quotas.minute_max(request.tenant)

@@ -45,7 +45,7 @@ async def start_run(node: Node, request: Request) -> Response:
         check_payload_allowed(decode_spec(found.definition.spec).target, payload)
         job_spec.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
-        await blob_ref_checks.check_ref(node, request.tenant, payload_ref)
+        await blob_ref_checks.check_ref(node, request, payload_ref)
     await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], 1 + _task_count(found))
     start = partial(
         node.schedules.start_run,
@@ -72,6 +72,8 @@ async def start_run(node: Node, request: Request) -> Response:
         raise refusal(reply)
     assert reply.state is not None
     response = await create_jobs.replayed_job(request, reply.state.job_id)
+    if payload is not None:
+        create_jobs.add_sent_payload(request, response, payload, payload_ref)
     if not reply.replayed:
         response.status, response.headers = 201, response.headers[:-1]
     return response

@@ -94,7 +94,7 @@ async def create(node: Node, request: Request) -> Response:
     if key := await unquoted_key(header_key(request), is_in_use):
         definition = replace(definition, key_digest=_digest(key), fingerprint=fingerprint(request.body))
     definition = with_anchor(definition, node.clock.wall_ms())
-    await _check(node, definition)
+    await _check(node, request, definition)
     put = partial(node.schedules.put, create=True, paused=paused_of(model), author=request.author)
     try:
         record, is_new = await put(definition)
@@ -104,7 +104,7 @@ async def create(node: Node, request: Request) -> Response:
         raise NameTaken(f"schedule {model.name} exists in a queue that the token cannot access; choose another name")
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
     if is_new:
-        return _schedule_response(node, request, 201, record, location)
+        return _schedule_response(node, request, 201, record, location, was_sent=True)
     return _schedule_response(node, request, 200, record, location, b"Idempotent-Replayed: true\r\n")
 
 
@@ -117,9 +117,8 @@ async def put(node: Node, request: Request) -> Response:
     model = strict_json.decode(SchedulePut, request.body)
     _check_same_name(model.name, name)
     record, is_new = await _put(node, request, name, model)
-    return _schedule_response(
-        node, request, 201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ())
-    )
+    location = (b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()
+    return _schedule_response(node, request, 201 if is_new else 200, record, *location, was_sent=True)
 
 
 async def _put(node: Node, request: Request, name: str, model: SchedulePut | ScheduleCreate) -> tuple[ScheduleRecord, bool]:
@@ -129,7 +128,7 @@ async def _put(node: Node, request: Request, name: str, model: SchedulePut | Sch
     has_default_zone = default_zone_of(model) not in (None, "UTC")
     if not is_conditional and not has_default_zone and has_times(wanted) and not lacks_anchor(wanted) and not long_step_of(wanted):
         # The result does not depend on the existing schedule, so there is no need to read it first.
-        await _check(node, wanted)
+        await _check(node, request, wanted)
         return await node.schedules.put(wanted, paused=paused_of(model), author=request.author)
 
     def change(existing: Definition | None) -> Definition:
@@ -170,7 +169,7 @@ async def _change(
         if existing is not None or request.method == "PUT" or preconditions.versions_in(request, preconditions.IF_MATCH) is not None:
             preconditions.check(request, f"schedule {name}", None if existing is None else existing.version)
         definition = with_anchor(change(existing), node.clock.wall_ms())
-        await _check(node, definition, existing)
+        await _check(node, request, definition, existing)
         try:
             return await node.schedules.put(
                 definition,
@@ -237,7 +236,7 @@ async def _put_item(request: Request, item: Item | WheelschedError, before: asyn
     return ScheduleResult(status=response.status, schedule=cast(Any, Raw(response.body)))
 
 
-async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
+async def _check(node: Node, request: Request, definition: Definition, existing: Definition | None = None) -> None:
     """Raise if the schedule's timing is invalid, if it refers to a missing blob, or if it would exceed the tenant's quota."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
     check_steps(definition, existing)
@@ -248,7 +247,7 @@ async def _check(node: Node, definition: Definition, existing: Definition | None
             raise
     if existing is None or existing.spec != definition.spec:
         with inside("/job_template"):
-            await blob_ref_checks.check(node, definition.tenant, definition.spec)
+            await blob_ref_checks.check(node, request, definition.spec)
 
 
 # --- read, delete, pause --------------------------------------------------------------------------------------------------------
@@ -276,10 +275,11 @@ def missing(name: str) -> NotFound:
     return NotFound(f"schedule {name} not found")
 
 
-def _schedule_response(node: Node, request: Request, status: int, record: ScheduleRecord, *headers: bytes) -> Response:
-    return Response(
-        status, encode(redaction.schedule(node, request, record)), headers=(*headers, responses.etag(record.definition.version))
-    )
+def _schedule_response(
+    node: Node, request: Request, status: int, record: ScheduleRecord, *headers: bytes, was_sent: bool = False
+) -> Response:
+    body = encode(redaction.schedule(node, request, record, was_sent=was_sent))
+    return Response(status, body, headers=(*headers, responses.etag(record.definition.version)))
 
 
 async def get(node: Node, request: Request) -> Response:

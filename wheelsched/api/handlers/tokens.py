@@ -29,6 +29,8 @@ async def create(node: Node, request: Request) -> Response:
     check_name(model.name, "/name", "token")
     tenant = _tenant_of(request, model.tenant)
     expires_at_ms = _expiry(node, model.expires_at)
+    if "monitor" in model.scopes:
+        _check_monitor(node, tenant, model)
     text, token = await node.tenants.create_token(
         tenant, model.name, _scopes(model), _queues(model), expires_at_ms or 0, author=request.author
     )
@@ -47,6 +49,13 @@ def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
     if wanted == SYSTEM:
         raise invalid("/tenant", f"tenant {SYSTEM} is reserved and cannot have tokens; read it with a cluster token")
     return wanted or ""
+
+
+def _check_monitor(node: Node, tenant: str, model: TokenCreate) -> None:
+    if tenant or model.queues:
+        remedy = "create a cluster token without queues, with a null tenant or --cluster"
+        raise invalid("/scopes", f"the monitor scope covers the metrics of all tenants; {remedy}")
+    node.upgrade.require(8, "the monitor scope")
 
 
 def _scopes(model: TokenCreate) -> int:

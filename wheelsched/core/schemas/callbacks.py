@@ -20,6 +20,7 @@ from wheelsched.core.schemas.enums import MethodName, TargetStateName
 from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
+from wheelsched.core.target_secrets import MASK, masked_query
 
 # RFC 3986, except that a user, password, fragment or empty port is rejected. An IPv6 zone id (RFC 6874) is accepted here, so that the
 # failed attempt can explain why such an address is not allowed.
@@ -55,6 +56,8 @@ _REFUSED: Final = frozenset(
     }
 )
 _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
+_USER_INFO: Final = re.compile(r"(?<=://)[^/?]*@")
+_IS_MASK: Final = f'is "{MASK}", which responses show in place of a secret; send the real value, which the operate scope can read'
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
@@ -218,7 +221,9 @@ def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str)
     try:
         origin_of(target.url)
     except ValueError as error:
-        faults.append({"pointer": f"{pointer}url", "detail": f"{within}url {shown(target.url)} {error}"})
+        faults.append({"pointer": f"{pointer}url", "detail": f"{within}url {shown(_without_credentials(target.url))} {error}"})
+    if target.url.partition("?")[2] == MASK:
+        faults.append({"pointer": f"{pointer}url", "detail": f"the query of {within}url {_IS_MASK}"})
     seen: set[str] = set()
     size = 0
     for name, value in target.headers.items():
@@ -232,6 +237,11 @@ def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str)
     if size > limits.TARGET_HEADERS_BYTES_MAX:
         detail = f"{within}headers have {size} bytes, but the limit is {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
         faults.append({"pointer": f"{pointer}headers", "detail": detail})
+
+
+def _without_credentials(url: str) -> str:
+    """Return an invalid URL as an error may quote it. The caller is likely to log that error."""
+    return masked_query(_USER_INFO.sub(f"{MASK}@", url))
 
 
 def fault_of_header(name: str, value: str | SecretHeader, seen: set[str]) -> str:
@@ -258,6 +268,8 @@ def _fault_of_value(value: str | SecretHeader) -> str:
                 "with a letter or digit and not ending in .pem"
             )
         return ""
+    if value == MASK:
+        return _IS_MASK
     return "" if _VALUE.match(value) else "has a value with a character other than visible ASCII or a space"
 
 

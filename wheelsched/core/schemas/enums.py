@@ -32,7 +32,7 @@ OverlapPolicy = Literal["allow", "forbid", "replace", "buffer_one"]
 TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]
 
 # What a token may do; `admin` includes the others.
-ScopeName = Literal["produce", "work", "read", "operate", "admin"]
+ScopeName = Literal["produce", "work", "read", "operate", "admin", "monitor"]
 
 # The codes of the problems that the overview can list.
 # BEGIN GENERATED trouble: edit core/problems.py, and run `make generate`.

@@ -29,7 +29,7 @@ class TokenCreate(RequestModel, kw_only=True):
     """
 
     name: Name
-    scopes: Annotated[list[ScopeName], Meta(min_length=1, max_length=5, extra_json_schema={"uniqueItems": True})]
+    scopes: Annotated[list[ScopeName], Meta(min_length=1, max_length=6, extra_json_schema={"uniqueItems": True})]
     queues: (
         Annotated[
             list[Annotated[str, Meta(extra_json_schema=_QUEUES)]],

@@ -1907,7 +1907,7 @@ export interface SessionInfo {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   tenant: string | null;
   name: string | null;
-  scopes: Array<"admin" | "operate" | "produce" | "read" | "work">;
+  scopes: Array<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
   queues: Array<string> | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   expiresAt: string | null;
@@ -2151,7 +2151,7 @@ export interface TenantUsage {
 export interface TokenCreate {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   name: string;
-  scopes: ReadonlyArray<"admin" | "operate" | "produce" | "read" | "work">;
+  scopes: ReadonlyArray<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
   /** Restricts the token to these queues. Each name may end in `*`. */
   queues?: ReadonlyArray<string> | null | undefined;
   /** A future RFC 3339 timestamp with an offset or Z. By default the token never expires. */
@@ -2167,7 +2167,7 @@ export interface TokenInfo {
   name: string;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   tenant: string | null;
-  scopes: Array<"admin" | "operate" | "produce" | "read" | "work">;
+  scopes: Array<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
   queues: Array<string> | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   createdAt: string;
@@ -2184,7 +2184,7 @@ export interface TokenMade {
   name: string;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   tenant: string | null;
-  scopes: Array<"admin" | "operate" | "produce" | "read" | "work">;
+  scopes: Array<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
   queues: Array<string> | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   createdAt: string;

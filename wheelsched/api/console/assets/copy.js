@@ -24,8 +24,11 @@ export function CopyJobButton({ job }) {
 
 function refusalOf(job) {
   if (job.payload_ref) return "The payload is a blob, which this form cannot edit. Use the command wheelsched jobs copy.";
-  return !("payload" in job) && "The queue is private, so this needs a token with the operate scope.";
+  if (!("payload" in job)) return "The queue is private, so this needs a token with the operate scope.";
+  return hasMask(job.target) && "The callback's query or headers are hidden, so this needs a token with the operate scope.";
 }
+
+const hasMask = ({ url = "", headers = {} }) => url.endsWith("?hidden") || Object.values(headers).includes("hidden");
 
 /** Returns the payload's own text, because parsing may have changed its numbers. */
 async function storedPayload({ job_id, payload }) {

@@ -25,6 +25,7 @@ from wheelsched.core.schemas.enums import EventTypeName
 from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.strict_json import encode, shown
+from wheelsched.core.target_secrets import masked_headers, masked_query
 from wheelsched.model.commands import DropSink, PutSink
 from wheelsched.model.events import EventFilter, Position, SinkRow
 from wheelsched.node import Node
@@ -127,7 +128,7 @@ async def put_sink(node: Node, request: Request) -> Response:
     reply = await node.leaders.propose_meta(PutSink(request.tenant, name, sink, request.author))
     if reply.refusal:
         raise QuotaExceeded(reply.detail, quota="sinks", retry_after_s=60)
-    (info,) = await _render_sinks(node, request.tenant, {name: sink})
+    (info,) = await _render_sinks(node, request, {name: sink})
     return Response(201 if reply.count else 200, strict_json.encode(info))
 
 
@@ -136,7 +137,7 @@ async def get_sink(node: Node, request: Request) -> Response:
     sink = node.sinks.of(request.tenant).get(name)
     if sink is None:
         raise NotFound(f"sink {name} not found")
-    (info,) = await _render_sinks(node, request.tenant, {name: sink})
+    (info,) = await _render_sinks(node, request, {name: sink})
     return ok(info)
 
 
@@ -153,7 +154,7 @@ async def list_sinks(node: Node, request: Request) -> Response:
     after = cursors.position_of(request.query, codec) or b""
     sinks = node.sinks.of(request.tenant)
     names = sorted(name for name in sinks if name.encode() > after)
-    page = await _render_sinks(node, request.tenant, {name: sinks[name] for name in names[:limit] if budget.takes(sinks[name])})
+    page = await _render_sinks(node, request, {name: sinks[name] for name in names[:limit] if budget.takes(sinks[name])})
     return ok(SinkPage(sinks=page, next_cursor=codec.cursor(page[-1].name.encode() if len(page) < len(names) else None)))
 
 
@@ -162,18 +163,18 @@ def _sink_name(request: Request) -> str:
     return request.name
 
 
-async def _render_sinks(node: Node, tenant: str, sinks: dict[str, SinkRow]) -> list[SinkInfo]:
-    infos = []
-    for name, health in (await node.sinks.health(tenant, list(sinks))).items():
+async def _render_sinks(node: Node, request: Request, sinks: dict[str, SinkRow]) -> list[SinkInfo]:
+    infos, sees_all = [], redaction.sees_all(request)
+    for name, health in (await node.sinks.health(request.tenant, list(sinks))).items():
         sink, now_ms = sinks[name], node.clock.wall_ms()
         target = decode_target(sink.target)
         infos.append(
             SinkInfo(
                 name=name,
-                url=target.url,
+                url=target.url if sees_all else masked_query(target.url),
                 types=list(sink.wanted.types) or None,
                 queues=list(sink.wanted.queues) or None,
-                headers=target.headers,
+                headers=target.headers if sees_all else masked_headers(target.headers),
                 batch_max=sink.batch_max,
                 lag_s=max(now_ms - (health.oldest_waiting_ms or now_ms), 0) / 1000,
                 last_error=health.error or None,
