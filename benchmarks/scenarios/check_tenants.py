@@ -1,6 +1,6 @@
 """A check of many tenants: `python -m benchmarks.scenarios.check_tenants [--tenants 100 1000] [--check]`.
 
-`check --all-tenants` runs with and without its rule `--overdue`, three times: while the tenants have no queues, once each has three empty ones, and
+`check --all-tenants` runs with `--overdue` off and on, three times: while the tenants have no queues, once each has three empty ones, and
 once one of those has a job that is not overdue yet. The node counts the requests, and the time is that of the whole command.
 """
 
