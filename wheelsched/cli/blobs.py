@@ -10,6 +10,7 @@ from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import printable_lines
 from wheelsched.core.blob_refs import OCTETS
 from wheelsched.core.limits import BLOB_BYTES_MAX
+from wheelsched.core.private_files import make_private_if_empty
 
 
 @click.group()
@@ -58,5 +59,7 @@ def get(session: CommandContext, payload_ref: str, file: IO[bytes]) -> None:
     if session.output.as_json and file.name == "<stdout>":
         raise click.UsageError("--json writes to stdout, so the blob needs a FILE")
     blob = session.remote.call_sdk(session.client.get_blob, payload_ref)
+    if file.name != "<stdout>":
+        make_private_if_empty(file.fileno())  # it may have existed
     file.write(printable_lines(blob.decode(errors="backslashreplace")).encode() if file.isatty() else blob)
     session.output.result({"payload_ref": payload_ref, "size": len(blob)})

@@ -10,6 +10,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -19,6 +20,7 @@ import wheelsched
 from wheelsched.cli.errors import FAILURE, reject_on_windows, run_and_report
 from wheelsched.cli.output import Output
 from wheelsched.core.platforms import use_utf8_output
+from wheelsched.core.private_files import make_private_if_empty, private_umask
 
 # heading -> name -> (module, attribute, one line of help)
 _GROUPS: Final = {
@@ -70,6 +72,10 @@ _GROUPS: Final = {
 }
 COMMANDS: Final = {name: command for commands in _GROUPS.values() for name, command in commands.items()}
 _POSIX_COMMANDS: Final = ("serve", "restore", "exec", "crontab")
+# These keep the caller's umask, because the files are those of the user's own programs. The demo keeps its data in a private directory.
+_COMMANDS_WITH_OWN_UMASK: Final = ("worker", "exec", "crontab", "demo")
+# The output of these has job data or secrets, so a file that it is redirected to becomes private.
+_COMMANDS_WITH_PRIVATE_OUTPUT: Final = (*_GROUPS["Jobs"], "events", "sinks", "tokens", "signing-secrets")
 
 
 class _LazyGroup(click.Group):
@@ -123,6 +129,12 @@ def cli() -> None:
       wheelsched jobs create letters --delay 10m --payload '{"to": "ada"}'
       wheelsched worker shop.tasks:app                   run the handlers
     """
+    context = click.get_current_context()
+    if context.invoked_subcommand not in _COMMANDS_WITH_OWN_UMASK:
+        context.with_resource(private_umask())
+    if context.invoked_subcommand in _COMMANDS_WITH_PRIVATE_OUTPUT and sys.stdout is not None:
+        with suppress(io.UnsupportedOperation):  # a stream in memory has no descriptor
+            make_private_if_empty(sys.stdout.fileno())
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

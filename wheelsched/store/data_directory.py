@@ -5,6 +5,7 @@
     db.creating/     a database whose creation was interrupted; the next start removes it
     db.damaged/      a damaged database, kept until the node has been rebuilt from the others (see `damage.py`)
     ballast          reserved disk space (see `disk_space.py`)
+    blobs/           a single machine's blobs, unless it has a `blobs.url`
     later-jobs/      the lists of the jobs that a restore repeats or loses
     processes/       the directories of the machine's other node processes, if it has any (see `runtime/per_process_settings.py`)
 
@@ -22,6 +23,7 @@ import msgspec
 
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.platforms import O_BINARY, lock_nowait, read_at, sync_directory, write_at
+from wheelsched.core.private_files import make_private
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError
@@ -31,6 +33,7 @@ CREATING_NAME = "db.creating"
 DAMAGED_DB_NAME = "db.damaged"
 PID_NAME = "wheelsched.pid"
 LATER_JOBS_NAME = "later-jobs"
+BLOBS_NAME = "blobs"
 IDENTITY_KEY = b"I"  # in raft_meta
 
 _OURS = frozenset((DB_NAME, CREATING_NAME, DAMAGED_DB_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, LATER_JOBS_NAME, "lost+found"))
@@ -91,12 +94,18 @@ class DataDirectory:
             self._lock = -1
 
     def create_database(self, create: Callable[[Path], None]) -> None:
-        """Create the database if there is none, and move it into place atomically.
+        """Create the database if there is none, and move it into place atomically. Either way, close the directory to other users.
 
         `create` must leave a durable, closed database at the path that it is given.
         """
-        if self.db_path.exists():
-            return
+        if not self.db_path.exists():
+            self._create_database(create)
+        # Not earlier, because a mistyped path may be somebody else's directory. The entries matter if it belongs to another user.
+        for path in (self.path, *(self.path / name for name in (DB_NAME, DAMAGED_DB_NAME, BLOBS_NAME, PROCESSES_NAME, LATER_JOBS_NAME))):
+            if path.exists():
+                make_private(path)
+
+    def _create_database(self, create: Callable[[Path], None]) -> None:
         foreign_files = sorted(entry for entry in os.listdir(self.path) if entry not in _OURS and not entry.startswith("."))
         if foreign_files:
             raise DataDirectoryUnusable(
