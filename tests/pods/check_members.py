@@ -23,21 +23,18 @@ def test_replace_a_volume(pods):
         return pods.kubectl(f"create --raw /api/v1/namespaces/{pods.namespace}/pods/wheelsched-2/eviction -f -", given=eviction, **options)
 
     pods.install()
-    replace, finish = guide("Replace a lost volume")
+    (replace,) = guide("Replace a lost volume")
     volume = pods.get("pvc data-wheelsched-1")["spec"]["volumeName"]
     with under_load(pods):
         *first_steps, last_step = replace.splitlines()
         pods.sh("\n".join(first_steps))
         wait_until(lambda: "with a different data directory" in pods.kubectl("logs wheelsched-1 || true"))  # a person types slowly
-        pods.sh(last_step)
-        wait_until(lambda: pods.container("wheelsched-1").get("ready") and pods.get("pdb wheelsched")["status"]["currentHealthy"] == 3)
         assert "disruption budget" in evict(fails=True)
-        pods.sh(finish)
-        assert [node["holds"] for node in pods.members()] == [8, 8, 8]
+        pods.sh(last_step)
         wait_until(lambda: pods.get("pdb wheelsched")["status"]["disruptionsAllowed"])
+        assert [node["holds"] for node in pods.members()] == [8, 8, 8]
         before = pods.pod_ids()
         evict()
         wait_until(lambda: pods.pod_ids() - before)
         pods.wait_healthy()
-        pods.upgrade("--reuse-values")  # the patches must not conflict with the fields that Helm manages
     assert pods.get("pvc data-wheelsched-1")["spec"]["volumeName"] != volume

@@ -339,6 +339,9 @@ class Node(NodeComponents):
             reasons += self.network.clock_guard.reasons()
         if self.meta_gate is not None and not self.roster.is_standby:
             reasons += filter(None, (self.leaders.reach.reason(), self.meta_gate.reason()))
+        if self.membership is not None and not self.roster.is_standby and self.membership.awaits_copies():
+            # Its groups are a replica short until then, so a rollout or a disruption budget must not count it.
+            reasons.append("the node is still copying its groups")
         if self.membership is not None and self.settings.cluster.processes > 1 and self.settings.cluster.replication_factor == 1:
             # No other machine has these groups, and the process that lost them cannot answer the probe itself.
             reasons += [f"{name} has lost its data directory, with the only copy of its groups" for name in self.membership.emptied_nodes()]

@@ -133,6 +133,20 @@ async def test_a_node_that_lost_its_data_is_replaced_under_its_name() -> None:
         assert await all_there(cluster.nodes["n3"], jobs)
 
 
+async def test_a_replacement_is_not_ready_before_it_has_all_its_groups() -> None:
+    names = ("n1", "n2", "n3")
+    async with cluster_of(*names) as cluster:
+        await cluster.kill("n3")
+        await cluster.wait(lambda view: not member(view, "n3").is_up)
+        await cluster.nodes["n1"].cluster.replace("n3", "", "")
+        node = await cluster.start("n3", names)
+        async with asyncio.timeout(60):
+            while not node.readiness().ready:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert all(node.leaders.own_id in node.replicas.configuration(group).voters for group in range(GROUPS))
+        assert cluster.nodes["n1"].readiness().ready
+
+
 async def test_a_node_that_starts_again_knows_those_that_were_replaced(disks: Disks) -> None:
     """By the settings alone it would reach nobody, and wait ten seconds to hear what time it is."""
     names = ("n1", "n2", "n3")

@@ -146,6 +146,14 @@ class MembershipService:
         """Return the names of the members that have come back without their data, and have not been replaced yet."""
         return [row.name for row in self.table.live() if row.raft_id in self._identity.emptied] if self._identity.emptied else []
 
+    def awaits_copies(self) -> bool:
+        """Return whether this node has joined without data, and lacks the member table or a replica of the node that it replaces."""
+        table, identity = self.table, self._identity
+        if table.cluster is None:
+            return identity.founding is None
+        lost = {row.raft_id for row in table.members.values() if row.is_gone and row.name == identity.name} - {identity.raft_id}
+        return bool(lost) and any(not lost.isdisjoint(group.voters) for group in table.groups.values())
+
     def risks(self) -> list[PlacementRisk]:
         """Return the ways in which the cluster would not survive the loss of a zone or a machine, according to this node's table."""
         table = self.table
