@@ -339,10 +339,12 @@ def backup(setup: Setup) -> list[Figure]:
         node.kill()
         shutil.rmtree(node.data_dir)
         start_s = time.monotonic()
-        run_command(setup.tree, "restore", folder, "--config", cluster.file, temporary=cluster.folder)
+        run_command(setup.tree, "restore", folder, "--config", cluster.file, "--hold", temporary=cluster.folder)
         restore_s = time.monotonic() - start_s
         node.settings.pop("backups.url", None)
-        cluster.start()
+        node.start()
+        with_load(cluster, lambda load: load.must("POST", "/v1/hold:release", None, {}))  # Earlier releases have no `--no-hold`.
+        cluster.wait_ready()
         with_load(cluster, check_restored)
     return [
         Figure("rate of the first backup", setup.jobs / base_s, "jobs/s"),

@@ -96,7 +96,7 @@ def test_three_nodes_are_backed_up_lost_and_restored_to_three_held_ones_and_to_o
     assert run("verify", str(folder), capsys=capsys)["id"] == done["id"]
 
     with cluster_of(tmp_path / "new") as new:
-        made = run("restore", str(folder), "-c", str(new.file), "--hold", capsys=capsys)
+        made = run("restore", str(folder), "-c", str(new.file), capsys=capsys)
         assert [node["node"] for node in made["nodes"]] == ["n1", "n2", "n3"]
         for node in new.nodes.values():
             node.spawn()
@@ -130,7 +130,7 @@ def test_three_nodes_are_backed_up_lost_and_restored_to_three_held_ones_and_to_o
     single = tmp_path / "single"
     file = tmp_path / "single.yaml"
     file.write_text(yaml.safe_dump({"cluster": {"group_count": GROUP_COUNT}, "node": {"data_dir": str(single)}, "http": {"port": 0}}))
-    run("restore", str(folder), "-c", str(file), capsys=capsys)
+    run("restore", str(folder), "-c", str(file), "--no-hold", capsys=capsys)
     node = NodeProcess(single, command=("serve", "-c", str(file)))
     try:
         node.start()

@@ -138,7 +138,7 @@ def test_restores_to_three_times_of_a_chaos_run_have_exactly_the_jobs_of_those_t
             file.write_text(
                 yaml.safe_dump({"cluster": {"group_count": GROUP_COUNT}, "node": {"data_dir": str(folder)}, "http": {"port": 0}})
             )
-            code, _, error = call("restore", seaweed.url, "--at", format_instant(at_ms), "-c", file)
+            code, _, error = call("restore", seaweed.url, "--at", format_instant(at_ms), "-c", file, "--no-hold")
             assert code == 0, error
             node = NodeProcess(folder, command=("serve", "-c", str(file)))
             try:

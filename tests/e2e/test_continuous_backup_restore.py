@@ -63,18 +63,15 @@ def test_nodes_are_restored_separately_into_more_groups_and_start_their_own_time
     cluster = ClusterProcesses(tmp_path / "new", group_count=4, settings={"backups.url": url, "backups.lag_max_s": 1})
     cluster.replication_factor = 1
     cluster.write_file()
-    code, _, error = call("restore", url, "-c", cluster.file, "--node", "n1")
-    assert code == 2 and "blobs.url" in error and not (tmp_path / "new/n1").exists()
-    cluster.write_file({"blobs": {"url": (tmp_path / "blobs").as_uri()}})
     for name in cluster.names:
-        assert call("restore", url, "-c", cluster.file, "--node", name, "--hold")[0] == 0
+        assert call("restore", url, "-c", cluster.file, "--node", name)[0] == 0
     try:
         for node in cluster.nodes.values():
             node.spawn()
         cluster.wait("all groups are led", lambda: len(cluster.leaders()) == 4)
         address = cluster.nodes["n2"].url
         assert "cluster release" in call("backups", "status", "--url", address)[1]
-        assert len(list((tmp_path / "backup").iterdir())) == 1
+        assert len(list(tmp_path.glob("backup/timeline-*"))) == 1
         assert call("cluster", "release", "--url", address)[0] == 0
         cluster.wait_ready()
         with Http(address) as http, Client(address) as client:
@@ -134,7 +131,7 @@ def test_a_clusters_replicated_blobs_are_restored_from_base_copies_and_from_the_
         for cluster.group_count in (2, 4):
             shutil.rmtree(cluster.folder / "n1")
             cluster.write_file()
-            code, _, error = call("restore", url, "-c", cluster.file, "--node", "n1")
+            code, _, error = call("restore", url, "-c", cluster.file, "--node", "n1", "--no-hold")
             assert code == 0, error
             cluster.start()
             with Client(cluster.nodes["n1"].url) as client:

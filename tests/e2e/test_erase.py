@@ -135,7 +135,8 @@ def restored_from(bucket, folder):
     """Run a single node with two groups that was restored from a continuous backup."""
     node, settings = NodeProcess(folder / "restored", settings={"cluster.group_count": 2}), folder / "restored.yaml"
     settings.write_text(json.dumps({"node": {"data_dir": str(node.data_dir)}, "cluster": {"group_count": 2}}))
-    subprocess.run([sys.executable, "-m", "wheelsched", "restore", bucket.as_uri(), "-c", settings], check=True, capture_output=True)
+    command = [sys.executable, "-m", "wheelsched", "restore", bucket.as_uri(), "-c", settings, "--no-hold"]
+    subprocess.run(command, check=True, capture_output=True)
     try:
         node.start()
         yield node

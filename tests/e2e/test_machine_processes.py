@@ -204,7 +204,7 @@ def test_a_backup_is_restored_into_every_process(make_machines: Callable[..., Ma
     url = old.nodes["n1"].start()
     jobs = create_jobs(url, range(20))
     run("backup", str(tmp_path / "backup"), "--url", url, capsys=capsys)
-    made = run("restore", str(tmp_path / "backup"), "-c", str(new.file), capsys=capsys)
+    made = run("restore", str(tmp_path / "backup"), "-c", str(new.file), "--no-hold", capsys=capsys)
     assert [(node["node"], node["groups"]) for node in made["nodes"]] == [("n1", 2), ("n1-p2", 2)]
     new.start()
     assert succeeds(new.nodes["n1"].url, lambda http: listed(http, "mail")).keys() == jobs

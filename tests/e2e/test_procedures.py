@@ -273,7 +273,7 @@ def test_the_last_survivor_is_backed_up_and_restored_into_more_groups(make_clust
     assert files() == before
 
     new = make_cluster(3, group_count=8)
-    assert exit_code_of("restore", tmp_path / "backup", "-c", new.file) == 0
+    assert exit_code_of("restore", tmp_path / "backup", "-c", new.file, "--no-hold") == 0
     new.start()
     assert set(producer.acknowledged) <= jobs_at(new, "n1")
 

@@ -222,9 +222,15 @@ def check_formats(api):
     wait_until(lambda: formats() == {NEWEST_FORMAT}, timeout_s=60, every_s=0.1)
 
 
+def add_blobs(recorded):
+    """Before 0.10.0, a one-off backup lacked a single node's blobs, so the manual says to copy them into it."""
+    if (recorded / "n1/blobs").exists():
+        shutil.copytree(recorded / "n1/blobs", recorded / "backup/blobs", dirs_exist_ok=True)
+
+
 def restore(call, backup, config):
     location = backup.as_uri() if backup.name == "continuous" else str(backup)
-    for command in (("verify", location), ("restore", location, "-c", config)):
+    for command in (("verify", location), ("restore", location, "-c", config, "--no-hold")):
         code, out, error = call(*command)
         assert code == 0, out + error
 
@@ -234,12 +240,12 @@ def test_a_single_node(format_version, source, tmp_path, call):
     story = unpack(format_version, "single", tmp_path / "recorded")
     folder, held = tmp_path / ("recorded" if source == "directory" else "restored"), story["held"]
     node = single_node(folder, arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
+    if source == "backup":
+        add_blobs(tmp_path / "recorded")
     if source != "directory":
         config = tmp_path / "node.yaml"
         config.write_text(yaml.safe_dump({"cluster": {"group_count": 8}, "node": {"data_dir": str(node.data_dir)}}))
         restore(call, tmp_path / "recorded" / source, config)
-    if source == "backup" and format_version >= 4:  # A one-off backup lacks a single node's blobs, so the manual says to copy them.
-        shutil.copytree(tmp_path / "recorded/n1/blobs", node.data_dir / "blobs")
     try:
         api = Caller(node.start())
         check_formats(api)
@@ -324,9 +330,8 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
         finally:
             node.kill()
     cluster = three_nodes(tmp_path / "restored", group_count=32)
+    add_blobs(tmp_path / "recorded")
     restore(call, backup, cluster.file)
-    for node in cluster.nodes.values():
-        node.settings["blobs.url"] = (tmp_path / "recorded/n1/blobs").as_uri()
     api = Caller(cluster.nodes["n1"].url)
     try:
         set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"])

@@ -102,7 +102,7 @@ async def test_undelivered_events_reach_the_sink_in_order_after_a_restore_into_m
             job_ids = [(await client.jobs.create("mail", delay_s=3_600, job_key=f"key-{number}")).job_id for number in range(JOBS)]
         for command in (
             ("backup", str(tmp_path / "b"), "--url", old.url),
-            ("restore", str(tmp_path / "b"), "-c", str(tmp_path / "new.yaml")),
+            ("restore", str(tmp_path / "b"), "-c", str(tmp_path / "new.yaml"), "--no-hold"),
         ):
             process = await asyncio.create_subprocess_exec(sys.executable, "-m", "wheelsched.cli", *command)
             assert await process.wait() == 0

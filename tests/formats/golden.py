@@ -830,6 +830,9 @@ class Writer:
         if self._format >= 4:
             yield c.SwitchBackupTimeline(b"feed-one", b"line-two")
             yield c.SwitchBackupTimeline(b"feed-one", b"too-late")
+        if self._format >= 8:
+            yield c.SetDataId(b"data-one")
+            yield c.SetDataId(b"data-two")
         yield c.PutSink("b", "s", SinkRow(b'{"url":"http://h/"}', EventFilter(("dead",)), 100, [(1, 2)]), author)
         yield c.DropSink("b", "s", author)
         yield c.RecordAudit(author, "b", "thing")

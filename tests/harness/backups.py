@@ -15,6 +15,7 @@ from wheelsched.model.rows import GroupState, decode_state
 from wheelsched.services.backup.continuous.rebuild import TimelineReader
 from wheelsched.services.backup.continuous.timelines import read_timelines
 from wheelsched.services.backup.format import BackupGroupReader, RebuiltManifest
+from wheelsched.services.storage_owner import OWNER_NAME
 
 
 class BucketRequest(NamedTuple):
@@ -36,6 +37,7 @@ class SimulatedBucket:
 
     def __init__(self, files: dict[str, bytes] | None = None, *, seed: int = 0) -> None:
         self.files = dict(files or {})
+        self.owner: bytes | None = None  # the owner object, which is not among the files
         self.is_down = False
         self.failure_rate = 0.0
         self.delay_s = 0.0
@@ -79,7 +81,13 @@ class SimulatedBucket:
 
         await self._send("put", name, apply)
 
+    async def claim(self, name: str, owner: bytes) -> bool:
+        self.owner = self.owner or owner
+        return self.owner == owner
+
     async def get(self, name: str) -> bytes | None:
+        if name == OWNER_NAME:
+            return self.owner
         return await self._send("get", name, lambda: self.files.get(name))
 
     async def delete(self, names: Sequence[str]) -> None:

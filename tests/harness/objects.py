@@ -20,6 +20,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 from obstore.store import from_url
 
+from wheelsched.services.storage_owner import OWNER_NAME
+
 
 def store_url(folder: Path) -> str:
     """Return the URL of an empty store."""
@@ -30,7 +32,8 @@ def store_url(folder: Path) -> str:
 
 
 def names_in(url: str) -> list[str]:
-    return sorted(found["path"] for found in from_url(url).list().collect())
+    """Return the names of the objects at `url`, apart from the one that marks its owner."""
+    return sorted({found["path"] for found in from_url(url).list().collect()} - {OWNER_NAME})
 
 
 def archived(url: str) -> list[bytes]:

@@ -196,7 +196,7 @@ def test_jobs_survive_a_kill_a_stop_and_a_restore(machine, receiver, cluster):
 
     for name in names:
         shutil.rmtree(machine.root / "data" / name)
-    machine.run("restore file:///backups -c /node.yaml")
+    machine.run("restore file:///backups -c /node.yaml --no-hold")
     nodes = machine.serve(*names)
     deliver(jobs["restored"], "restored")
     assert "Europe/Berlin" in machine.run("schedules get daily")

@@ -965,7 +965,7 @@ ROUTES: Final = (
           description="Asks every node, and does not look at the bucket. The range of times is the latest one without a gap."),
     Route(method="POST", path="/v1/hold:release", scope=_ADMIN, level=_CLUSTER,
           handler=backups.release_hold, tag="backups", operation_id="backups_release_hold",
-          summary="Start dispatch on a cluster that was restored with --hold.", body=Nothing, body_optional=True,
+          summary="Start dispatch on a cluster that is on hold, as after a restore.", body=Nothing, body_optional=True,
           responses={200: HoldReleased}, errors=(415,),
           description="A cluster on hold runs no jobs, so that you can inspect or cancel them first. `was_held` is false if it was not on"
                       " hold."),

@@ -12,14 +12,16 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from wheelsched.cli.backup_request import BackupThread, backups_to
-from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, verify_timelines
+from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, suggesting_without_blobs, verify_timelines
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
 from wheelsched.cli.output import Output, advancer, format_size
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
+from wheelsched.core.urls import check_store_url
 from wheelsched.runtime.config import Value, load_settings
+from wheelsched.runtime.per_process_settings import has_shared_blobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -129,9 +131,10 @@ _timeline_option = click.option("--timeline", metavar="ID", help="Use this timel
 @click.command()
 @click.argument("path", type=click.Path(file_okay=False))
 @_timeline_option
+@click.option("--blobs-url", metavar="URL", help="Look for blobs here, and not in the blobs.url that the backup has recorded.")
 @json_option
-def verify(output: Output, path: str, timeline: str | None) -> int:
-    """Verify a backup's checksums, counts and rows.
+def verify(output: Output, path: str, timeline: str | None, blobs_url: str | None) -> int:
+    """Verify a backup's checksums, counts, rows and blobs.
 
     PATH is a one-off backup, or the backups.url of a continuous one. Exits with 1 if the backup is damaged or incomplete.
 
@@ -139,21 +142,30 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
     Example:
       wheelsched verify /var/backups/wheelsched/2026-11-05
     """
+    from wheelsched.runtime.logs import setup_logs
     from wheelsched.services.backup import BackupUnusable
     from wheelsched.services.backup import verify as verify_backup
     from wheelsched.services.backup.format import read_manifest
 
+    try:
+        if blobs_url is not None:
+            check_store_url(blobs_url)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--blobs-url") from None
+    setup_logs(level="warning", format="text")
     if timeline is not None or is_continuous(path):
-        return verify_timelines(output, path, timeline)
+        return verify_timelines(output, path, timeline, blobs_url or "")
     folder = _folder_of(output, path)
     faults: list[str] = []
     manifest: BackupManifest | None = None
     with output.progress() as bar:
         try:
             advance = advancer(bar, "groups", len(read_manifest(folder).groups))
-            manifest, faults = verify_backup(folder, on_group=lambda _: advance(1))
+            manifest, faults = verify_backup(folder, on_group=lambda _: advance(1), blobs_url=blobs_url or "")
         except BackupUnusable as error:
             faults = [str(error)]
+        except Unavailable as error:
+            raise CommandFailed(f"cannot look for the backup's blobs in blobs.url: {error.__cause__ or error}") from error
     faults = [_naming_source(fault, folder, path) for fault in faults]
     output.result({"ok": not faults, "faults": faults} | ({} if manifest is None else _summary(manifest)))
     if manifest is not None:
@@ -173,11 +185,13 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
     "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The new cluster's configuration."
 )
 @click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
-@click.option("--hold", is_flag=True, help="Run no jobs until `wheelsched cluster release`. Use it on all nodes or none.")
+@click.option(
+    "--hold/--no-hold", default=True, help="Run no jobs until `wheelsched cluster release`, which is the default. All nodes must agree."
+)
 @click.option("--at", type=Timestamp(), help="Restore a continuous backup to this time. By default, the latest that all groups cover.")
 @click.option("--latest-per-group", is_flag=True, help="Restore each group as far as its backup goes, which mixes different moments.")
 @_timeline_option
-@click.option("--without-blobs", is_flag=True, help="Leave out the blobs in a single node's continuous backup.")
+@click.option("--without-blobs", is_flag=True, help="Leave out the blobs that the backup has as files.")
 @click.option("--skip-missing-blobs", is_flag=True, help="Leave out only the blobs that are missing or damaged, and list them.")
 @click.option("--without-later-jobs", is_flag=True, help="Save time by not listing the jobs that ran or were created afterwards.")
 @json_option
@@ -197,10 +211,11 @@ def restore(
     """Restore the backup at PATH into a new cluster of any size.
 
     The data directories must be empty. Run this on each node's machine with the same configuration file, then start all nodes.
+    No job runs until `wheelsched cluster release`, so that you can first cancel those that must not run again.
 
     \b
     Example:
-      wheelsched restore /var/backups/wheelsched/2026-11-05 -c conf/cluster.yaml --node n1 --hold
+      wheelsched restore /var/backups/wheelsched/2026-11-05 -c conf/cluster.yaml --node n1
       wheelsched restore s3://my-bucket/wheelsched/backups --at 2026-11-05T09:00:00Z -c conf/cluster.yaml --node n1
     """
     if at is not None and latest_per_group:
@@ -210,7 +225,9 @@ def restore(
     if settings.store.kind != "rocksdb":
         raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
     if at is None and timeline is None and not is_continuous(path):
-        return _restore(output, _folder_of(output, path), settings, nodes, hold=hold, source=path)
+        folder = _folder_of(output, path)
+        check = partial(_check_one_off, folder, settings, without_blobs=without_blobs, skip_missing_blobs=skip_missing_blobs)
+        return _restore(output, folder, settings, nodes, hold=hold, prepare=check, source=path)
     folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
     prepare = partial(
         rebuild,
@@ -245,6 +262,32 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
     return nodes
 
 
+def _check_one_off(
+    folder: Path, settings: Settings, targets: Sequence[Settings], bar: Progress | None, *, without_blobs: bool, skip_missing_blobs: bool
+) -> RestoreSource:
+    """Verify a one-off backup, and choose its blobs. Those that were never in it must be in the new cluster's `blobs.url`."""
+    from wheelsched.services.backup import BackupUnusable
+    from wheelsched.services.backup.blob_copies import check_blobs, describe_absent
+    from wheelsched.services.backup.blob_index import BlobIndex
+    from wheelsched.services.backup.continuous.timelines import summarize
+    from wheelsched.services.backup.restore_data_dirs import check_backup
+    from wheelsched.services.backup.verify import BLOBS_REMEDY
+
+    index, advance = BlobIndex(), advancer(bar, "groups checked", settings.cluster.group_count + 1)
+    manifest = check_backup(folder, settings, on_group=lambda _: advance(1), index=index)
+    if without_blobs:
+        return RestoreSource(manifest)
+    blobs = check_blobs(folder, manifest, index)
+    faults, absent = list(blobs.faults.values()), set() if has_shared_blobs(targets[0]) else blobs.outside
+    if absent:
+        remedy = f"set blobs.url to {manifest.blobs_url} or to a copy of it" if manifest.blobs_url else f"{BLOBS_REMEDY}, or set blobs.url"
+        faults.insert(0, f"{describe_absent(absent, 'the backup')}; {remedy}")
+    if faults and not skip_missing_blobs:
+        with suggesting_without_blobs():
+            raise BackupUnusable(summarize(faults))
+    return RestoreSource(manifest, blobs=blobs.names, missing_blobs={*blobs.faults, *absent})
+
+
 def _restore(
     output: Output,
     path: Path,
@@ -252,42 +295,43 @@ def _restore(
     nodes: Sequence[str],
     *,
     hold: bool,
+    prepare: Callable[[Sequence[Settings], Progress | None], RestoreSource],
     source: str = "",
-    prepare: Callable[[Sequence[Settings], Progress | None], RestoreSource] | None = None,
 ) -> int:
-    """Restore the group files in `path`, which came from `source`. For a continuous backup, `prepare` first writes those it needs."""
+    """Restore the group files in `path`, which came from `source`. `prepare` checks them or, for a continuous backup, writes them."""
     from wheelsched.services.backup import BackupUnusable, check_target_groups
-    from wheelsched.services.backup.restore_data_dirs import check_backup, check_targets, former_standby_nodes
+    from wheelsched.services.backup.restore_data_dirs import check_targets, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
     try:
         with output.progress() as bar:
-            if prepare is None:
-                advance = advancer(bar, "groups checked", settings.cluster.group_count + 1)
-                manifest, extras, replay, report = RestoreSource(check_backup(path, settings, on_group=lambda _: advance(1)))
-            else:
-                manifest, extras, replay, report = prepare(check_targets(settings, nodes), bar)
-                check_target_groups(manifest, settings.cluster.group_count)
+            manifest, extras, replay, report, blobs, missing_blobs = prepare(check_targets(settings, nodes), bar)
+            check_target_groups(manifest, settings.cluster.group_count)
             # The total is an upper bound, because a node may not hold all groups.
             on_rows = advancer(None if replay else bar, "rows written", manifest.row_count * len(nodes))
-            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, extras=extras, replay=replay)
+            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, extras=extras, blobs=blobs, replay=replay)
     except (BackupUnusable, StoreError) as error:
         raise CommandFailed(_naming_source(str(error), path, source)) from error
+    except Unavailable as error:
+        raise CommandFailed(f"cannot copy the blobs to blobs.url: {error.__cause__ or error}") from error
     except OSError as error:
         raise CommandFailed(f"cannot write to the data directory or to TMPDIR: {error}; nothing was restored there") from error
     # A replay does not count its rows.
     if output.as_json:
         rows = [
-            {"node": one.node, "data_dir": str(one.data_dir), "groups": one.groups, "rows": None if prepare else one.rows} for one in made
+            {"node": one.node, "data_dir": str(one.data_dir), "groups": one.groups, "rows": None if report else one.rows} for one in made
         ]
         replayed = {} if report is None else {"rows": None, "bytes": None} | report.fields()
-        output.document({"nodes": rows, "held": hold} | _summary(manifest) | replayed)
+        output.document({"nodes": rows, "held": hold, "missing_blobs": sorted(missing_blobs)} | _summary(manifest) | replayed)
     if report is not None:
         first, last = manifest.began_at, manifest.ended_at
         output.say(f"restored to {first}" + ("" if first == last else f", and some groups further, up to {last}"), *report.lines())
+    if missing_blobs:
+        output.say("warning: these blobs are missing or damaged, so the jobs that need them will fail:")
+        output.say(*(f"  {ref}" for ref in sorted(missing_blobs)))
     for each in made:
-        output.say(f"{each.node}: {'' if prepare else f'{each.rows:,} rows of '}{each.groups} groups in {each.data_dir}")
+        output.say(f"{each.node}: {'' if report else f'{each.rows:,} rows of '}{each.groups} groups in {each.data_dir}")
     if settings.cluster.nodes:
         names = ", ".join(node.id for node in settings.cluster.nodes)
         output.say(f"start {names}; the cluster forms once all of them are running, each restored from this backup")
@@ -296,6 +340,8 @@ def _restore(
                 f"warning: {', '.join(standby)} will vote, so groups may span both regions; to keep standby nodes, restore with one "
                 "region in cluster.nodes, and add the other with `wheelsched cluster add --standby`"
             )
+    if report is None:
+        output.say("a one-off backup cannot tell what happened after it: finished jobs run again, and revoked tokens must be revoked again")
     if hold:
         output.say("no jobs will run until `wheelsched cluster release`")
     return OK

@@ -279,7 +279,7 @@ def transfer(session: CommandContext, group: str, node: str) -> int:
 @cluster.command()
 @remote_options
 def release(session: CommandContext) -> int:
-    """Start running jobs after a restore with --hold.
+    """Start running jobs after a restore, or a promotion with --hold.
 
     \b
     Example:

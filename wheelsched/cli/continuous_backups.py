@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.options import CommandContext, json_option, remote_options
 from wheelsched.cli.output import Output, advancer
 from wheelsched.core.errors import Unavailable
@@ -22,7 +22,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.per_process_settings import has_local_blobs
+from wheelsched.runtime.per_process_settings import replicates_blobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -182,7 +182,7 @@ def is_continuous(path: str) -> bool:
         return ("://" in path or Path(path).is_dir()) and asyncio.run(look(open_store(path)))
 
 
-def verify_timelines(output: Output, path: str, only: str | None) -> int:
+def verify_timelines(output: Output, path: str, only: str | None, blobs_url: str) -> int:
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import read_timelines
     from wheelsched.services.backup.continuous.verification import bytes_to_verify, verify
@@ -199,7 +199,9 @@ def verify_timelines(output: Output, path: str, only: str | None) -> int:
             reader = TimelineReader(objects, timeline)
             reader.on_bytes = advancer(bar, f"bytes of timeline {timeline.id}", bytes_to_verify(timeline))
             try:
-                faults += asyncio.run(verify(reader))
+                # Only the cluster that wrote last still keeps its blobs.
+                is_last = number == len(timelines) - 1 and bool(timeline.heads)
+                faults += asyncio.run(verify(reader, (blobs_url or timeline.about.blobs_url) if is_last else ""))
                 timelines[number] = reader.timeline
             except (OSError, StoreError) as error:
                 raise CommandFailed(f"cannot replay the backup in TMPDIR: {error}") from error
@@ -218,6 +220,8 @@ class RestoreSource(NamedTuple):
     extras: Sequence[Path] = ()
     replay: ReplayGroups | None = None
     report: RestoreReport | None = None
+    blobs: Sequence[str] = ()
+    missing_blobs: Collection[str] = ()  # the references of those that are skipped
 
 
 class RestoreReport(NamedTuple):
@@ -227,8 +231,6 @@ class RestoreReport(NamedTuple):
     at_ms: int | None
     later: LaterJobs | None
     folder: Path
-    earlier: Timeline | None  # the previous timeline of the same cluster name, if the command chose between them
-    successors: Sequence[Timeline]  # the timelines on which the cluster may have continued
     running_at_ms: int | None  # the old cluster's last upload, if it may still be running
 
     def fields(self) -> dict[str, Any]:
@@ -238,10 +240,10 @@ class RestoreReport(NamedTuple):
             "timeline": timeline.id,
             "lost_files": list(timeline.lost),
             "later_jobs": lists,
-            "missing_blobs": sorted(self.reader.missing_blobs),
-            "began_empty_after": self.earlier.id if self.earlier and self.reader.began_empty else None,
+            "ended_tokens": sorted(self.reader.access_changes.ended_tokens),
+            "rotated_signing_secrets": sorted(self.reader.access_changes.rotated_tenants),
             "may_be_growing": self.running_at_ms is not None,
-            "later_timelines": [successor.id for successor in self.successors],
+            "later_timelines": [successor.id for successor in self.reader.successors],
         }
 
     def lines(self) -> Iterator[str]:
@@ -249,17 +251,11 @@ class RestoreReport(NamedTuple):
 
         timeline, later = self.reader.timeline, self.later
         yield f"from {timeline.title}"
-        if self.earlier and self.reader.began_empty:
-            yield f"WARNING: this timeline began empty, so it has none of the jobs of the earlier timeline {self.earlier.id}"
-            yield f"to get those, empty the data directory and restore with --timeline {self.earlier.id}; {self.earlier.describe()}"
         if self.running_at_ms is not None:
             yield (
                 f"warning: the old cluster was running at {format_instant(self.running_at_ms)}; unless it has stopped since, it is "
                 "running jobs that this restore does not list, so stop it and restore again"
             )
-        if missing := sorted(self.reader.missing_blobs):
-            yield "warning: these blobs are missing or damaged, so the jobs that need them will fail:"
-            yield from (f"  {ref}" for ref in missing)
         if timeline.lost:
             yield f"warning: {summarize(list(timeline.lost.values()))}; the restore used other files"
         if self.at_ms is None:
@@ -273,7 +269,11 @@ class RestoreReport(NamedTuple):
         if later is not None and later.is_cut_short:
             until = format_instant(later.until_ms)
             yield f"warning: the backup has a gap or a lost file, so jobs that ran or were created after {until} may not be listed"
-        for successor in self.successors:
+        if tokens := sorted(self.reader.access_changes.ended_tokens):
+            yield f"these tokens were revoked or rotated later, and stay so: {', '.join(tokens)}"
+        if tenants := sorted(self.reader.access_changes.rotated_tenants):
+            yield f"these tenants' signing secrets were rotated later, and stay so: {', '.join(tenants)}"
+        for successor in self.reader.successors:
             yield (
                 f"warning: the cluster may have continued on timeline {successor.id} until {format_instant(successor.ends_ms[1])}; "
                 "this restore loses the jobs that were created there and repeats those that ran there, and lists neither"
@@ -298,12 +298,11 @@ def rebuild(
     The data groups are normally replayed straight into the data directories. They go through files in `folder` only if they must be
     split, or if they determine which blobs to restore.
     """
-    from wheelsched.services.backup.continuous.empty_start import began_ms, earlier_timeline
     from wheelsched.services.backup.continuous.later_jobs import write_later_jobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import choose_timeline, read_later_timelines, read_timelines
-    from wheelsched.services.backup.restore_data_dirs import BLOBS_NAME, groups_needed
-    from wheelsched.store.data_directory import LATER_JOBS_NAME
+    from wheelsched.services.backup.restore_data_dirs import groups_needed
+    from wheelsched.store.data_directory import BLOBS_NAME, LATER_JOBS_NAME
 
     def replay(store: Store, groups: Sequence[int]) -> Iterator[tuple[int, GroupState]]:
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
@@ -311,7 +310,7 @@ def rebuild(
             with _reporting_outage(path):
                 state = asyncio.run(reader.replay_into(store, group, at_ms))
                 if wants_blobs and reader.blob_refs:
-                    with _suggesting_without_blobs():
+                    with suggesting_without_blobs():
                         asyncio.run(reader.check_blobs())  # names them, because the backup has none
             yield group, state
 
@@ -326,7 +325,7 @@ def rebuild(
             raise CommandFailed(f"the backup has {count} groups, which cannot be merged; set cluster.group_count: {count} or more")
         successors = asyncio.run(read_later_timelines(objects, timeline, timeline.ends_ms[0] if at_ms is None else at_ms))
         running_at_ms = max((each.ends_ms[1] for each in (timeline, *successors) if each.may_be_growing(read_at_ms)), default=None)
-        reader = TimelineReader(objects, timeline, skips_missing_blobs=skip_missing_blobs)
+        reader = TimelineReader(objects, timeline, skips_missing_blobs=skip_missing_blobs, successors=successors)
         wants_blobs = timeline.about.has_blobs and not without_blobs
         later = None
         if at_ms is not None and not without_later_jobs:
@@ -334,20 +333,19 @@ def rebuild(
             reader.on_bytes = advancer(bar, "bytes searched for later jobs", sum(chain.bytes_from(base) for chain, base in starts))
             later = asyncio.run(write_later_jobs(reader, at_ms, folder / LATER_JOBS_NAME))
         extras = [folder / LATER_JOBS_NAME] if later is not None and later.counts else []
-        earlier = earlier_timeline(timelines, timeline.about.cluster, began_ms(timeline.recorded[META_GROUP]) or 0)
-        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME, earlier, successors, running_at_ms)
+        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME, running_at_ms)
         if count == targets[0].cluster.group_count and not (wants_blobs and asyncio.run(reader.blob_names())):
-            return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), extras, replay, report)
-        groups = groups_needed(count, targets)
+            return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), extras, replay, report, (), reader.missing_blobs)
+        # A replicated blob may belong in another group than its job.
+        groups = [*range(count), META_GROUP] if wants_blobs and replicates_blobs(targets[0]) else groups_needed(count, targets)
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
         manifest = asyncio.run(reader.rebuild(groups, at_ms, folder))
-        if wants_blobs and reader.blob_refs and (blobs := asyncio.run(_fetch_blobs(reader, folder / BLOBS_NAME, targets[0], bar))):
-            extras.append(blobs)
-        return RestoreSource(manifest, extras, None, report)
+        blobs = asyncio.run(_fetch_blobs(reader, folder / BLOBS_NAME, bar)) if wants_blobs and reader.blob_refs else []
+        return RestoreSource(manifest, extras, None, report, blobs, reader.missing_blobs)
 
 
 @contextmanager
-def _suggesting_without_blobs() -> Iterator[None]:
+def suggesting_without_blobs() -> Iterator[None]:
     from wheelsched.services.backup import BackupUnusable
 
     try:
@@ -356,25 +354,16 @@ def _suggesting_without_blobs() -> Iterator[None]:
         raise BackupUnusable(f"{error}; --skip-missing-blobs restores everything else, and --without-blobs leaves out all blobs") from error
 
 
-async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings, bar: Progress | None) -> Path | None:
+async def _fetch_blobs(reader: TimelineReader, folder: Path, bar: Progress | None) -> list[str]:
+    """Download the blobs that the replayed groups use and do not hold themselves, and return their names."""
     from wheelsched.store.object_store import ObjectStore
 
-    with _suggesting_without_blobs():
-        if not (names := await reader.check_blobs()):  # all are in the groups' rows
-            return None
-    if settings.cluster.nodes and not settings.blobs.url:
-        raise CommandFailed("the backup has blobs, which a cluster keeps in blobs.url; set that, or use --without-blobs", exit_code=USAGE)
-    with _suggesting_without_blobs():
+    with suggesting_without_blobs():
+        names = await reader.check_blobs()
         advance, local = advancer(bar, "blobs", len(names)), ObjectStore(folder.as_uri(), "TMPDIR")
         copied = []
         for name in names:
             if await reader.copy_blob(name, local):
                 copied.append(name)
             advance(1)
-    if has_local_blobs(settings):
-        return folder if copied else None
-    shared = ObjectStore(settings.blobs.url, "blobs.url")
-    for name in copied:
-        with (folder / name).open("rb") as file:
-            await shared.put(name, file)
-    return None
+    return copied

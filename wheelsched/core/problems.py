@@ -119,7 +119,7 @@ _ROWS: Final = (
     ),
     ProblemKind(
         "held", OVERVIEW, AT_ONCE, LEADERS,
-        "The cluster was restored with `--hold` and has not been released.",
+        "The cluster was restored, or promoted with `--hold`, and awaits `wheelsched cluster release`.",
         "docs/backups.md#restore-a-backup", severity="error", hidden_by_missing_node="nowhere",
     ),
     ProblemKind(
@@ -216,9 +216,9 @@ _ROWS: Final = (
         "docs/runbooks.md#wheelschedcertificateexpires", alerts=("WheelschedCertificateExpires",),
     ),
     ProblemKind(
-        "began-empty", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
-        "The cluster began without data, but `backups.url` has an [earlier timeline](backups.md#timelines) of its name.",
-        "docs/backups.md#restore-a-backup", severity="warning",
+        "storage-foreign", WARNINGS, AT_ONCE, NOTICING_NODE,
+        "`blobs.url` or `backups.url` belongs to another cluster, so this one deletes nothing there.",
+        "docs/storage.md#one-cluster-for-each-location",
     ),
     ProblemKind(
         "data-lost", WARNINGS, AT_ONCE, ALL_NODES,

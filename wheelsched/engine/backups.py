@@ -1,13 +1,20 @@
-"""The rule that moves a cluster's continuous backup to a new timeline."""
+"""The rules that set a cluster's data id, and move its continuous backup to a new timeline."""
 
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
-from wheelsched.model.backups import TIMELINE_KEY, timeline_id
-from wheelsched.model.commands import Reply, SwitchBackupTimeline
+from wheelsched.model.backups import DATA_ID_KEY, TIMELINE_KEY, timeline_id
+from wheelsched.model.commands import Reply, SetDataId, SwitchBackupTimeline
 from wheelsched.model.events import FEED_ID_KEY
+
+
+@rule(SetDataId)
+def set_data_id(context: ApplyContext, command: SetDataId) -> Reply:
+    if context.txn.get(keys.META, DATA_ID_KEY) is None:
+        context.txn.put(keys.META, DATA_ID_KEY, command.identity)
+    return Reply()
 
 
 @rule(SwitchBackupTimeline)

@@ -1,7 +1,7 @@
-"""The id of the timeline to which a cluster writes its continuous backup.
+"""The ids that a cluster's storage locations know it by: that of its data, and that of its continuous backup's timeline.
 
-It is the event feed's id, which changes in a restore and a forced promotion. A cluster that finds a copy of itself writing there moves
-to another timeline. The row that records this starts with the feed's id, so that it lapses when that changes.
+The timeline's is the event feed's id, which changes in a restore and a forced promotion. A cluster that finds a copy of itself writing
+there moves to another timeline. The row that records this starts with the feed's id, so that it lapses when that changes.
 """
 
 from __future__ import annotations
@@ -11,6 +11,9 @@ from typing import Final
 from wheelsched.model.keys import META_GROUP, group_prefix
 
 TIMELINE_KEY: Final = group_prefix(META_GROUP) + b"T"
+# The data id is random and never changes, not even in a restore (see `services/storage_owner.py`).
+DATA_ID_KEY: Final = group_prefix(META_GROUP) + b"O"
+DATA_ID_SINCE: Final = 8
 
 
 def timeline_id(feed_id: bytes, row: bytes | None) -> bytes:

@@ -738,6 +738,13 @@ class SwitchBackupTimeline(Command, frozen=True, tag="timeline"):
     new: bytes
 
 
+@traits(RepeatSafety.SAFE, constant_work=True, since=8)
+class SetDataId(Command, frozen=True, tag="dataid"):
+    """Set the random id that marks the cluster's storage locations, unless it already has one. This command goes to the meta group."""
+
+    identity: bytes
+
+
 @traits(RepeatSafety.SAFE, constant_work=True)
 class ReportTrouble(Command, frozen=True, tag="trouble"):
     """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.
@@ -881,7 +888,7 @@ class PutBlobPiece(Command, frozen=True, tag="blob"):
 
 @traits(RepeatSafety.SAFE, constant_work=True, since=4)
 class DropBlob(Command, frozen=True, tag="dropblob"):
-    """Delete a blob from the replicated store. A blob has at most 32 pieces, and a sweep deletes one blob at a time."""
+    """Delete a blob from the replicated store. A blob has at most 512 pieces, usually 32, and a sweep deletes one at a time."""
 
     tenant: str
     ref: str

@@ -49,6 +49,7 @@ from wheelsched.runtime.cache_sizes import FULL_SIZES, CacheSizes
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
+from wheelsched.services.storage_owner import obstacle_to_new_cluster
 from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, damage
 from wheelsched.store.data_directory import DB_NAME, DirectoryIdentity
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED, exit_now
@@ -76,7 +77,8 @@ async def open_node(
     `caches` gives the sizes of the job cache and of the logs' caches. Those of the store are in the settings.
 
     Raises:
-        StoreError: The data directory is locked, is corrupt or belongs to another node. `BootstrapRefused` is one such error.
+        StoreError: The data directory is locked, is corrupt or belongs to another node, or it is empty although the storage
+            locations are in use. `BootstrapRefused` is one such error.
         ValueError: A `cluster.tls` file is unusable.
         OSError: The peer address is in use.
     """
@@ -93,11 +95,19 @@ async def _open_node(settings: Settings, without: Collection[str], archive_line:
     try:
         if settings.cluster.nodes:
             return await open_member(settings, without=without, archive_line=archive_line, caches=caches)
+        # Check before the database is created, so that the directory stays empty for a restore.
+        if not any(_data_dir(settings).glob(f"{DB_NAME}*")) and (refusal := await _founding_refusal(settings)):
+            raise DataDirectoryUnusable(refusal)
         return await open_alone(settings, archive_line=archive_line, caches=caches)
     except (msgspec.DecodeError, InvariantBroken) as error:
         raise StoreCorrupt(
             f"the data of {settings.node.id} is damaged and cannot be read: {error}; restore a backup or, in a cluster, replace this node"
         ) from error
+
+
+async def _founding_refusal(settings: Settings) -> str:
+    """Return why a node without data must not begin a new cluster, or an empty string. A store in memory begins afresh on purpose."""
+    return await obstacle_to_new_cluster(settings) if settings.store.kind == "rocksdb" else ""
 
 
 async def open_alone(
@@ -193,9 +203,21 @@ async def open_member(
             # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
         obstacle = warn_about_loopback(settings) if identity.is_blank else ""
+        # The other founders wait for this node's response, so none of them can have written to the locations yet.
+        is_new = identity.is_blank and identity.may_found and identity.restored is None
+        refusal = await _founding_refusal(settings) if is_new else ""
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
-        joining = bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS, obstacle=obstacle)
+        joining = bootstrap(
+            identity,
+            settings,
+            transport,
+            clock,
+            without=without,
+            listen_first_ms=LISTEN_FIRST_MS,
+            obstacle=obstacle,
+            founding_refusal=refusal,
+        )
         await _unless_ended(running, joining)
         transport.require_format(_served_format(store))
         peers = {peer.node: peer.name for peer in transport.statistics().peers}

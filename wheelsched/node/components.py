@@ -37,6 +37,7 @@ from wheelsched.scheduler.remote.limit_shares import LimitShareClient
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backlog_loading import BacklogLoading
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
+from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.backup.detached import DetachedBackups
 from wheelsched.services.blobs.access import BlobAccess
@@ -74,6 +75,7 @@ from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
+from wheelsched.services.storage_owner import DataIdentity
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer
@@ -224,9 +226,19 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = BlobService(settings, store, replicas, leaders, clock, trusted_time, rng, lambda: dispatcher.on_hold)
+        data_identity = DataIdentity(settings.cluster.name, store, replicas, leaders)
+        self.blobs = BlobService(settings, store, replicas, leaders, clock, trusted_time, rng, lambda: dispatcher.on_hold, data_identity)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
-        self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
+        self.backups = BackupService(
+            settings,
+            store,
+            clock,
+            rng,
+            read_at_leaders(store, leaders),
+            cluster_id=self._cluster_id,
+            blobs=lambda: BlobSources(self.blobs.local_stores, self.blobs.replicated),
+            identity=data_identity,
+        )
         self.detached_backups = DetachedBackups(self.backups, leaders)
 
         # Tenants.
@@ -287,6 +299,7 @@ class NodeComponents:
             trusted_time,
             rng,
             self.blobs,
+            data_identity,
             feed_id=self.feed.identity,
             is_held=lambda: dispatcher.on_hold,
             is_standby=lambda: self.roster.is_standby,

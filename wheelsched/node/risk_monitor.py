@@ -11,6 +11,7 @@ from wheelsched.cluster.membership.node_health import FSYNC_MS_MIN
 from wheelsched.cluster.membership.rpcs import Risk
 from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.problems import problem_kind
+from wheelsched.model.keys import META_GROUP
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.node import Node
 from wheelsched.runtime.memory_limit import MIB
@@ -59,6 +60,10 @@ class RiskMonitor:
             yield Risk("group-stalled", f"{name} leads groups whose canary jobs do not finish: {stalled}", name)
         if node.archive is not None and node.archive.lag_s > ARCHIVE_BEHIND_S:
             yield Risk("archive-behind", f"{name} has been unable to write to archive.url for {node.archive.lag_s / 3_600:.0f} hours", name)
+        for ownership in (node.blobs.ownership, node.continuous_backups.ownership):
+            # Only the meta group's leader keeps checking both locations.
+            if ownership is not None and ownership.problem and node.replicas.leads(META_GROUP):
+                yield Risk("storage-foreign", ownership.problem, name, ownership.setting)
         for code, _, detail in node.continuous_backups.trouble():
             error = node.continuous_backups.last_error() if code == "backup-behind" else ""
             yield Risk(code, f"the continuous backup is behind ({error})" if error else detail)

@@ -43,6 +43,15 @@ def has_local_blobs(process: Settings) -> bool:
     return process.blobs.url == (machine / "blobs").as_uri()
 
 
+def has_shared_blobs(process: Settings) -> bool:
+    """Return whether a process's blobs are in a `blobs.url` that the operator has set."""
+    return bool(process.blobs.url) and not has_local_blobs(process)
+
+
+def replicates_blobs(process: Settings) -> bool:
+    return not (process.blobs.url or has_local_blobs(process))
+
+
 def generated_secret_file(machine: Settings) -> Path | None:
     """Return the path of the generated secret that authenticates a machine's node processes to each other.
 

@@ -98,6 +98,10 @@ class ObjectStore:
         if problem := environment_problem(url, os.environ):
             self._note_failure(problem)  # at start-up, not only at the first use
 
+    @classmethod
+    def of_folder(cls, folder: Path, setting: str) -> ObjectStore:
+        return cls(folder.absolute().as_uri(), setting)
+
     async def new_file(self, name: str, scratch: Path | None) -> IO[bytes]:
         """Return an empty file to fill and pass to `put`. Write and close it on a thread, because both block.
 
@@ -209,11 +213,12 @@ class ObjectStore:
 
     async def folders(self) -> list[str]:
         """Return the names of the top-level folders, sorted."""
-        if self._backend is None and await self._was_never_written():
+        if self._backend is None and await self.was_never_written():
             return []
         return await self._call(lambda backend: sorted(backend.list_with_delimiter()["common_prefixes"]))
 
-    async def _was_never_written(self) -> bool:
+    async def was_never_written(self) -> bool:
+        """Return whether a store that has not been used yet is known to be empty. Unlike other calls, this does not create a folder."""
         if self._folder is None:
             return self._url == MEMORY_URL
         return not await asyncio.to_thread(os.path.exists, self._folder)
@@ -227,12 +232,15 @@ class ObjectStore:
                 yield names
 
     async def delete(self, names: Sequence[str]) -> None:
-        """Delete objects. Some may be gone already, which only a local folder would report."""
+        """Delete objects, of which some may be gone already."""
 
         def delete(backend: Backend) -> None:
-            for batch in [names] if self._folder is None else ([name] for name in names):
-                with suppress(FileNotFoundError):
-                    backend.delete(batch)
+            try:
+                backend.delete(names)
+            except FileNotFoundError:  # obstore stops at the first one, and only S3 does not report them
+                for name in names:
+                    with suppress(FileNotFoundError):
+                        backend.delete(name)
 
         if names:
             await self._call(delete)

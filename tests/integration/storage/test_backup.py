@@ -58,8 +58,8 @@ async def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
         await populate(node)
         await node.advance(s=150)
         before, depth = await records(node), await node.depth("mail")
-        rows = {family: state_rows(node.store, family) for family in STATE_FAMILIES}
         manifest = await back_up(node, tmp_path / "b")
+        rows = {family: state_rows(node.store, family) for family in STATE_FAMILIES}
         states = {group: read_group_state(node.store, group) for group in GROUPS}
         now_ms = node.now_ms
     assert verify(tmp_path / "b") == (manifest, [])

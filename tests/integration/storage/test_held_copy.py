@@ -35,7 +35,7 @@ async def test_nothing_that_is_done_in_a_held_copy_changes_productions_blobs_or_
 
     async with restored_node(tmp_path / "copy", hold=True, settings=settings) as copy:
         before = contents(bucket)
-        assert sum("blobs" in path.parts for path in before) == 2
+        assert sum("blobs" in path.parts and path.name.startswith("blob_") for path in before) == 2
         await copy.client.queues.put("q", retention_s=0)
         await copy.client.jobs.cancel(job.job_id)
         await copy.client.tenants.delete("acme")

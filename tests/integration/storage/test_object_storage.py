@@ -253,3 +253,19 @@ async def test_an_empty_folder_object_is_not_part_of_a_backup(bucket: MockBucket
         record = await node.node.backups.take(URL)
     await fetch(ObjectStore(URL, "the backup"), tmp_path)
     assert verify(tmp_path) == (record.manifest, [])
+
+
+async def test_an_object_that_is_already_gone_does_not_end_a_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Like Google Cloud Storage, this backend stops at the first missing object."""
+    left = {"a", "c", "d"}
+
+    class Backend:
+        def delete(self, names: str | list[str]) -> None:
+            for name in [names] if isinstance(names, str) else names:
+                if name not in left:
+                    raise FileNotFoundError(name)
+                left.remove(name)
+
+    monkeypatch.setattr(object_store, "_backend_of", lambda *_: Backend())
+    await ObjectStore("gs://bucket", "blobs.url").delete(["a", "b", "c", "d"])
+    assert left == set()

@@ -287,7 +287,7 @@ def test_whichever_file_is_lost_every_time_that_verify_offers_can_be_restored(ba
         for head in sorted(folder.iterdir())[:-2]:
             head.unlink()
     assert call("verify", backup)[0] == 0
-    files = sorted(path for path in backup.rglob("*") if path.is_file())
+    files = sorted(path for path in backup.glob("timeline-*/**/*") if path.is_file())
     one_of_each_kind = {path.relative_to(backup).parts[1]: path for path in rng.sample(files, len(files))}
     assert one_of_each_kind.keys() == {"bases", "blobs", "heads", "log"}
     for path in files if has_all_files else one_of_each_kind.values():
@@ -366,43 +366,6 @@ def test_a_later_upload_does_not_change_what_a_time_restores(backup, restore):
     for head in set(backup.glob("*/heads/*/*")) - files:
         head.unlink()
     assert restore(at_ms=at_ms)[0] == later == early
-
-
-@pytest.mark.parametrize(("old_name", "is_restored"), [("prod", False), ("prod", True), ("staging", False)])
-def test_only_a_cluster_that_began_empty_after_one_of_its_name_is_warned_of(backup, restore, tmp_path, old_name, is_restored):
-    earlier, _ = asyncio.run(run_cluster(backup, old_name, 0, 100))
-    is_warned = old_name == "prod" and not is_restored
-    settings, start_ms = {"backups": {"url": backup.as_uri()}, "cluster": {"name": "prod", "group_count": 2}}, START_MS + 150_000
-
-    async def warnings(node):
-        for _ in range(2):  # the search follows an upload
-            await wait_current(node)
-        status, overview = [json.loads(await node.client.request("GET", path)) for path in ("/v1/backups/continuous", "/v1/overview")]
-        return earlier in (status["warning"] or ""), "began-empty" in [each["code"] for each in overview["trouble"]]
-
-    async def wait_until_warned(node, expected):
-        async with asyncio.timeout(60):
-            while await warnings(node) != (expected, expected):  # noqa: ASYNC110  # the overview is cached
-                await asyncio.sleep(0.1)
-
-    async def run():
-        async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
-            await back_up(node, tmp_path / "one-off")
-        async with (
-            restored_node(tmp_path / "one-off", now_ms=start_ms, settings=settings)
-            if is_restored
-            else open_test_node(settings=settings, start_ms=start_ms)
-        ) as node:
-            await wait_until_warned(node, is_warned)
-            moved = (backup / f"timeline-{earlier}").rename(tmp_path / "moved")
-            await node.advance(s=20)
-            await wait_until_warned(node, False)
-        moved.rename(backup / f"timeline-{earlier}")
-
-    asyncio.run(run())
-    restored, out = restore(at_ms=start_ms + 10_000)
-    assert restored == set() and ("WARNING: this timeline began empty" in out, f"--timeline {earlier}" in out) == (is_warned, is_warned)
-    assert "began empty" not in restore("--timeline", earlier)[1]
 
 
 @pytest.mark.parametrize(

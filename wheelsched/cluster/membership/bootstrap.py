@@ -208,6 +208,7 @@ async def bootstrap(
     patience_ms: int = RETRY_FOR_MS,
     listen_first_ms: int = 0,
     obstacle: str = "",
+    founding_refusal: str = "",
 ) -> None:
     """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `BootstrapRefused` if it must not start.
 
@@ -218,6 +219,7 @@ async def bootstrap(
     `patience_ms`: how long to keep retrying after a rejection before treating it as final.
     `listen_first_ms`: how long to wait for a call from an existing cluster before founding a new one.
     `obstacle`: why no peer can connect to this node, if that is known. It replaces the advice to start the missing nodes.
+    `founding_refusal`: why no new cluster may be founded, if there is a reason. It does not keep this node out of one that exists.
     """
     if not identity.is_blank:
         return
@@ -228,7 +230,7 @@ async def bootstrap(
         raise BootstrapRefused(f"--without cannot list {identity.name}, because it is this node")
     founding, offered = identity.wanted_founding(settings), offered_format(settings)
     await _Bootstrap(identity, founding, offered, transport, clock, frozenset(without), report_ms, patience_ms).run(
-        listen_first_ms, obstacle
+        listen_first_ms, obstacle, founding_refusal
     )
 
 
@@ -257,9 +259,10 @@ class _Bootstrap:
         self._missing = {node.raft_id: node.name for node in founding.nodes if node.name != identity.name and node.name not in without}
         self._done = asyncio.Event()  # this node has joined, or all listed nodes have agreed to found the cluster
         self._joined = asyncio.Event()
+        self._is_founded = False  # another founder has already founded the cluster
         self._errors: dict[int, str] = {}  # the last error that each connected node responded with
 
-    async def run(self, listen_first_ms: int, obstacle: str) -> None:
+    async def run(self, listen_first_ms: int, obstacle: str, founding_refusal: str) -> None:
         identity, found_from_ms = self._identity, self._clock.mono_ms() + listen_first_ms
         if not self._missing:
             self._done.set()
@@ -286,6 +289,8 @@ class _Bootstrap:
         if refusal is not None:
             raise refusal  # Inside `except*`, Python 3.11.2 would wrap it in another group.
         if self._identity.is_blank:
+            if founding_refusal and not self._is_founded:
+                raise BootstrapRefused(founding_refusal)
             # Restored data keeps its format until all members offer a newer one, as in an upgrade.
             await identity.found(self._founding, first_format=0 if identity.restored is not None else self._first_format)
             log.info("cluster_founded", cluster_id=self._founding.cluster_id.hex(), nodes=[node.name for node in self._founding.nodes])
@@ -343,7 +348,7 @@ class _Bootstrap:
                     f"the cluster of {response.name} uses data format {response.format}, but {identity.name} offers "
                     f"{self._offered_format}; give it the same release and the same cluster.format_max"
                 )
-            self._first_format = min(self._first_format, response.format)
+            self._first_format, self._is_founded = min(self._first_format, response.format), True
             return True
         differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
         if response.format != self._offered_format and identity.restored is None:

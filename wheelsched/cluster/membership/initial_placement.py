@@ -37,7 +37,7 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `nodes`: ordered by name. If machines run several processes, the first process of every machine comes first, then the second, and so on.
         Each group gets consecutive nodes as its voters, so this order puts them on different machines.
-    `origin`: empty unless the cluster was restored from a backup. It then holds the backup's id, and whether the restore used `--hold` (run
+    `origin`: empty unless the cluster was restored from a backup. It then holds the backup's id, and whether the cluster is held (runs
         no jobs yet).
     """
 

@@ -240,7 +240,7 @@ class ContinuousBackupInfo(msgspec.Struct, kw_only=True):
     """The cluster's continuous backup. `lag_s` is how many seconds of changes a restore would lose in the group that is furthest behind.
 
     `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold. `warning` names a
-    missing file, or says that old files cannot be deleted, or that the cluster began empty although its name had a backup.
+    missing file, or says that old files cannot be deleted.
     """
 
     state: Literal["off", "held", "starting", "current", "behind"]

@@ -60,7 +60,6 @@ TroubleCode = Literal[
     "zone-risk",
     "machine-risk",
     "backup-behind",
-    "began-empty",
 ]
 # END GENERATED
 

@@ -1,6 +1,6 @@
 """Take, verify and restore backups of a running cluster.
 
-A backup is a directory with one file per Raft group, plus `manifest.json`. A group's file holds the chunks of a snapshot
+A backup is a directory with one file per Raft group, its blobs, and `manifest.json`. A group's file holds the chunks of a snapshot
 (`cluster/replication/snapshots.py`). The manifest is written last, so a directory without one is not a backup. Checksums cover every byte.
 
 Guarantees:
@@ -11,8 +11,8 @@ copied one after another, so a change that spans two groups may appear in only o
 
 Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `backup_requests.py` handles backup requests on a node,
 `verify.py` checks a backup offline, `group_splitting.py` divides its groups into more, and `restore_data_dirs.py` creates the data
-directories of restored nodes. `from_data_dirs.py` writes a backup from the directories of stopped nodes. `continuous/` has
-continuous backups.
+directories of restored nodes. `from_data_dirs.py` writes a backup from the directories of stopped nodes. `blob_copies.py` and
+`restore_blobs.py` handle the blobs. `continuous/` has continuous backups.
 """
 
 from wheelsched.services.backup.capture import BackupSnapshotReader, BackupSnapshotReadResponse, take_backup

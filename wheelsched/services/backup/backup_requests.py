@@ -7,6 +7,7 @@ import shutil
 import tempfile
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -29,11 +30,14 @@ from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
+from wheelsched.runtime.per_process_settings import has_shared_blobs
 from wheelsched.services.backup import BackupManifest, take_backup
+from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, BackupSnapshotReadResponse, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
+from wheelsched.services.storage_owner import DataIdentity
 from wheelsched.store import Store
-from wheelsched.store.data_directory import DB_NAME
+from wheelsched.store.data_directory import BLOBS_NAME, DB_NAME
 from wheelsched.store.object_store import ObjectStore
 from wheelsched.store.scratch import SCRATCH_NAME
 
@@ -96,10 +100,20 @@ class BackupService:
 
     `read` fetches the next chunks of a group's snapshot from the group's leader.
     `cluster_id` returns the cluster's id, which is empty on a single node.
+    `blobs` returns where the blobs are that a backup copies.
     """
 
     def __init__(
-        self, settings: Settings, store: Store, clock: Clock, rng: Rng, read: Read, *, cluster_id: Callable[[], bytes] = lambda: b""
+        self,
+        settings: Settings,
+        store: Store,
+        clock: Clock,
+        rng: Rng,
+        read: Read,
+        *,
+        cluster_id: Callable[[], bytes] = lambda: b"",
+        blobs: Callable[[], BlobSources] = BlobSources,
+        identity: DataIdentity | None = None,
     ) -> None:
         self._settings = settings
         self._store = store
@@ -107,6 +121,8 @@ class BackupService:
         self._rng = rng
         self._read = read
         self._cluster_id = cluster_id
+        self._blobs = blobs
+        self._identity = identity
         self._recent: deque[BackupRunStatus] = deque(maxlen=RECENT_MAX)
         self._draining = False
 
@@ -202,9 +218,13 @@ class BackupService:
             group_count=cluster.group_count,
             partition_count=PARTITION_COUNT,
             groups=(),
+            blobs_url=self._settings.blobs.url if has_shared_blobs(self._settings) else "",
         )
         log.info("backup_begins", path=record.path, id=record.id)
         try:
+            if self._identity is not None:
+                with suppress(WheelschedError):  # reading the meta group waits for a leader, and reports its absence
+                    await self._identity.record()  # creates the data id, which the restored cluster needs to keep its locations
             record.manifest = await take_backup(
                 folder,
                 about,
@@ -212,6 +232,7 @@ class BackupService:
                 ended_at=lambda: format_instant(self._clock.wall_ms()),
                 bytes_per_s=cluster.snapshot_mib_per_s * MIB,
                 progress=record.progress,
+                blobs=self._blobs(),
                 check=self._check_running,
                 objects=objects,
             )
@@ -270,6 +291,7 @@ def _bad_path(path: str, what: str) -> InvalidRequest:
 
 def _clear(folder: Path, made: bool) -> None:
     """Delete the files of a failed backup, which would block the next backup to the same directory."""
+    shutil.rmtree(folder / BLOBS_NAME, ignore_errors=True)
     for file in folder.glob("*"):
         file.unlink(missing_ok=True)
     if made:

@@ -22,6 +22,8 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
 from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.pacer import pace
+from wheelsched.services.backup.blob_copies import BlobCopier, BlobSources
+from wheelsched.services.backup.blob_index import BlobIndex
 from wheelsched.services.backup.format import MANIFEST, BackupGroupWriter, BackupManifest, ManifestGroupEntry, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
@@ -143,12 +145,13 @@ async def take_backup(
     ended_at: Callable[[], str],
     bytes_per_s: int,
     progress: BackupProgress,
+    blobs: BlobSources,
     check: Callable[[], None] = lambda: None,
     objects: ObjectStore | None = None,
 ) -> BackupManifest:
     """Write a backup into an empty directory, and return its manifest.
 
-    `about` is the manifest without its groups and end time.
+    `about` is the manifest without its groups, blobs and end time.
     `check` is called regularly, and may raise to abort the backup.
     `objects`, if given, receives each file as soon as it is written, and the manifest last.
 
@@ -158,14 +161,23 @@ async def take_backup(
     highest_format = OLDEST_REPLAYED
     throttle = BandwidthLimit(bytes_per_s, catch_up_s=1)
     reader = bytes.fromhex(about.id)
+
+    def on_blob(size: int) -> None:
+        progress.bytes += size
+        check()
+
+    index, copier = BlobIndex(), BlobCopier(blobs, objects or ObjectStore.of_folder(folder, "the backup"), throttle, on_blob)
+    await copier.copy_local()  # also beforehand, because a blob may be deleted after its job has been copied
     for group in (*range(about.group_count), META_GROUP):
-        entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check)
+        entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check, index)
         entries.append(entry)
         highest_format = max(highest_format, group_format)
         if objects is not None:
             await move_file(objects, folder / entries[-1].file)
         progress.groups_done += 1
-    done = msgspec.structs.replace(about, format=highest_format, groups=tuple(entries), ended_at=ended_at())
+    await copier.copy_local()
+    await copier.copy_replicated(index.outside_rows)
+    done = msgspec.structs.replace(about, format=highest_format, groups=tuple(entries), blobs=copier.entries, ended_at=ended_at())
     done = await asyncio.to_thread(write_manifest, folder, done)
     if objects is not None:
         await move_file(objects, folder / MANIFEST)
@@ -173,7 +185,14 @@ async def take_backup(
 
 
 async def _take_group(
-    folder: Path, group: int, reader: bytes, read: Read, throttle: BandwidthLimit, progress: BackupProgress, check: Callable[[], None]
+    folder: Path,
+    group: int,
+    reader: bytes,
+    read: Read,
+    throttle: BandwidthLimit,
+    progress: BackupProgress,
+    check: Callable[[], None],
+    index: BlobIndex,
 ) -> tuple[ManifestGroupEntry, int]:
     """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
@@ -184,7 +203,7 @@ async def _take_group(
             await asyncio.sleep(_RETRY_S)
         progress.rows, progress.bytes = rows, size
         check()
-        writer = await asyncio.to_thread(BackupGroupWriter, folder, group)
+        writer = await asyncio.to_thread(BackupGroupWriter, folder, group, index.add_chunk)
         try:
             if await _copy(writer, group, reader, read, throttle, progress, check):
                 return await asyncio.to_thread(writer.finish), writer.format

@@ -3,6 +3,7 @@
 - `manifest.json` lists the files with their checksums, and has a checksum of its own. It is written last.
 - `group-000.rows` has 8 magic bytes, then for each chunk its length and CRC-32 (both big-endian), followed by the chunk.
 - `group-meta.rows` holds the meta group in the same format.
+- `blobs/DAY/TENANT/REF` is a blob, unchanged. `blob_copies.py` says which ones a backup has.
 
 The chunks are those of a Raft snapshot: a header with the group's state, rows sorted by family and key, and a trailer with the row count.
 """
@@ -13,7 +14,7 @@ import hashlib
 import os
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 from zlib import crc32
@@ -56,11 +57,20 @@ class ManifestGroupEntry(msgspec.Struct, frozen=True, kw_only=True):
     checksum: str
 
 
+class ManifestBlobEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The manifest's description of a file in `blobs/`. `checksum` is its BLAKE2b hash in hexadecimal."""
+
+    name: str
+    bytes: int
+    checksum: str
+
+
 class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of `manifest.json`.
 
     `id` is 32 random hexadecimal digits that identify the backup.
     `cluster_id` identifies the source cluster, and is empty for a single node.
+    `blobs_url` is the cluster's `blobs.url`, if it is known to have one. Releases before 0.10.0 neither write nor read it or `blobs`.
     `checksum` is the BLAKE2b hash of this document with an empty `checksum`.
     """
 
@@ -75,6 +85,8 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     group_count: int
     partition_count: int
     groups: tuple[ManifestGroupEntry, ...]
+    blobs: tuple[ManifestBlobEntry, ...] = ()
+    blobs_url: str = ""
     checksum: str = ""
 
     @property
@@ -83,7 +95,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def byte_count(self) -> int:
-        return sum(entry.bytes for entry in self.groups)
+        return sum(entry.bytes for entry in self.groups) + sum(entry.bytes for entry in self.blobs)
 
 
 class RebuiltManifest(BackupManifest, frozen=True, kw_only=True):
@@ -159,19 +171,19 @@ def _checksum_of(data: bytes, checksum: str) -> str:
 
     Hashing a re-encoded manifest instead would invalidate old backups whenever `BackupManifest` gains a field.
     """
-    return _digest(data.replace(b'"checksum": "%b"' % checksum.encode(), b'"checksum": ""')).hexdigest()
+    return new_digest(data.replace(b'"checksum": "%b"' % checksum.encode(), b'"checksum": ""')).hexdigest()
 
 
 def _sealed(manifest: BackupManifest) -> BackupManifest:
     blank = msgspec.structs.replace(manifest, checksum="")
-    return msgspec.structs.replace(manifest, checksum=_digest(_encoded(blank)).hexdigest())
+    return msgspec.structs.replace(manifest, checksum=new_digest(_encoded(blank)).hexdigest())
 
 
 def _encoded(manifest: BackupManifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
 
 
-def _digest(data: bytes = b"") -> hashlib.blake2b:
+def new_digest(data: bytes = b"") -> hashlib.blake2b:
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES)
 
 
@@ -181,12 +193,13 @@ def _digest(data: bytes = b"") -> hashlib.blake2b:
 class BackupGroupWriter:
     """A writer of one group's file, which validates each chunk before writing it. Call `close` if `finish` is not reached."""
 
-    def __init__(self, folder: Path, group: int) -> None:
+    def __init__(self, folder: Path, group: int, on_rows: Callable[[SnapshotRowsChunk], None] = lambda _: None) -> None:
+        self._on_rows = on_rows
         self._group = group
         self._path = folder / file_name(group)
         # Truncate any file left by a failed attempt.
         self._file = self._path.open("wb")
-        self._digest = _digest()
+        self._digest = new_digest()
         self._reader = SnapshotChunkValidator(group)
         self.byte_count = 0
         self._write(_MAGIC)
@@ -204,7 +217,8 @@ class BackupGroupWriter:
         fails.
         """
         for chunk in chunks:
-            self._reader.take(chunk)
+            if (rows := self._reader.take(chunk)) is not None:
+                self._on_rows(rows)
             self._write(_FRAME.pack(len(chunk), crc32(chunk)))
             self._write(chunk)
             # Validating a chunk holds the GIL for a millisecond. Let the event loop run after each chunk, instead of every 5 ms.
@@ -269,7 +283,7 @@ class BackupGroupReader:
             raise self._fault(f"is damaged: {refused}") from refused
 
     def _read(self, file: BinaryIO) -> Iterator[SnapshotRowsChunk]:
-        digest = _digest()
+        digest = new_digest()
         size = 0
 
         def take(count: int) -> bytes:

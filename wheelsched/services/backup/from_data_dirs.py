@@ -29,11 +29,13 @@ from wheelsched.model.commands import decode_entry
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import EntryKind
 from wheelsched.runtime.clock import RealClock
+from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, take_backup
 from wheelsched.services.backup.format import BackupManifest, BackupUnusable, group_name
 from wheelsched.store import StoreError
 from wheelsched.store.damage import MARKER_NAME
-from wheelsched.store.data_directory import DB_NAME, DataDirectory
+from wheelsched.store.data_directory import BLOBS_NAME, DB_NAME, DataDirectory
+from wheelsched.store.object_store import ObjectStore
 from wheelsched.store.raftlog import RaftLog, stored_groups
 from wheelsched.store.rocks import RocksStore
 
@@ -87,6 +89,7 @@ async def back_up_data_dirs(data_dirs: Sequence[Path], folder: Path) -> BackupMa
             ended_at=lambda: format_instant(clock.wall_ms()),
             bytes_per_s=_UNLIMITED_BYTES_PER_S,
             progress=BackupProgress(len(groups)),
+            blobs=BlobSources([ObjectStore.of_folder(path / BLOBS_NAME, "--data-dir") for path in data_dirs]),
         )
 
 

@@ -9,10 +9,11 @@ therefore leaves nothing incomplete that a node would start from, and can be run
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,13 +32,16 @@ from wheelsched.model.cluster import MEMBERS_PREFIX, MemberState, decode_member
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.rows import GroupState
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.per_process_settings import process_settings
-from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
+from wheelsched.runtime.per_process_settings import has_local_blobs, has_shared_blobs, process_settings, replicates_blobs
+from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group
+from wheelsched.services.backup.blob_index import BlobIndex
 from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEntry, RebuiltManifest
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable, finish_replayed_group
+from wheelsched.services.backup.restore_blobs import upload_blobs, write_blob_rows
+from wheelsched.services.backup.verify import verify_groups
 from wheelsched.store import Store, StoreError
-from wheelsched.store.data_directory import DB_NAME, LATER_JOBS_NAME, PID_NAME, DataDirectory, DirectoryIdentity
+from wheelsched.store.data_directory import BLOBS_NAME, DB_NAME, LATER_JOBS_NAME, PID_NAME, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, stored_groups
@@ -49,7 +53,6 @@ ASIDE_NAME: Final = "restoring"
 _MARK_NAME: Final = "restored-from"
 # This one says what the staging directory is being filled with. It is hidden, because a new database needs an empty directory.
 _PLAN_NAME: Final = ".plan"
-BLOBS_NAME: Final = "blobs"
 _EXTRA_NAMES: Final = (BLOBS_NAME, LATER_JOBS_NAME)
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 
@@ -67,20 +70,24 @@ class RestoredNode:
     rows: int
 
 
-def origin_of(manifest: BackupManifest, *, hold: bool) -> str:
+def origin_of(manifest: BackupManifest, *, hold: bool, blob_count: int = 0) -> str:
     """Return the text that names a restored cluster's source backup (`InitialCluster.origin`). All nodes must have the same text.
 
-    The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too.
+    The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too. So it does
+    `blob_count`, the number of blobs that the restore adds to the groups' rows.
     Release 0.2 gives a group that was restored before a different fencing counter, so the text differs from that release's in this case.
     """
     is_one_off = not isinstance(manifest, RebuiltManifest)
     is_again = is_one_off and manifest.format >= 2 and any(entry.fencing >= FENCING_GAP for entry in manifest.groups)
-    return f"backup {manifest.id}" + (" by release 0.3 or later" if is_again else "") + (", held" if hold else "")
+    notes = (" by release 0.3 or later" if is_again else "", f" with {blob_count} blobs" if blob_count else "", ", held" if hold else "")
+    return f"backup {manifest.id}{''.join(notes)}"
 
 
-def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> BackupManifest:
-    """Verify a backup and return its manifest. Raise `BackupUnusable` if it is damaged or does not fit the settings."""
-    manifest, faults = verify(folder, on_group=on_group)
+def check_backup(
+    folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None, index: BlobIndex | None = None
+) -> BackupManifest:
+    """Verify a backup's groups, add them to `index` and return the manifest. Raise `BackupUnusable` if they are damaged or do not fit."""
+    manifest, faults = verify_groups(folder, index or BlobIndex(), on_group)
     if faults:
         raise BackupUnusable("; ".join(faults))
     check_target_groups(manifest, settings.cluster.group_count)
@@ -107,25 +114,34 @@ def restore(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
     extras: Sequence[Path] = (),
+    blobs: Sequence[str] = (),
     replay: ReplayGroups | None = None,
 ) -> list[RestoredNode]:
     """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
-    `extras` are folders to copy into the first data directory: a single machine's blobs, and the lists of later jobs.
+    `extras` are folders to copy into the first data directory. `blobs` names the files to restore from the backup's `blobs/`.
     `replay` supplies the data groups, if `folder` has only the meta group.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
+    Raise `Unavailable` if the blobs cannot be uploaded to `blobs.url`.
     """
     targets = _targets(settings, nodes)
-    mark = f"{origin_of(manifest, hold=hold)}\n"
+    mark = f"{origin_of(manifest, hold=hold, blob_count=len(blobs))}\n"
     directories = []
     created = [path for each in map(data_dir, targets) for path in (each, each / ASIDE_NAME) if not path.exists()]
     try:
         for target in targets:
             directories.append(DataDirectory(data_dir(target)))
             _check_empty(directories[-1].path, mark)
+        if blobs and has_shared_blobs(targets[0]):
+            asyncio.run(upload_blobs(folder / BLOBS_NAME, blobs, targets[0].blobs.url))
+        files = {path.relative_to(extra.parent): path for extra in extras for path in extra.rglob("*") if path.is_file()}
+        if has_local_blobs(targets[0]):
+            files |= {Path(BLOBS_NAME, name): folder / BLOBS_NAME / name for name in blobs}
+        in_rows = blobs if replicates_blobs(targets[0]) else ()
         made = [
-            _stage_node(folder, manifest, target, hold, on_rows, mark, extras if target is targets[0] else (), replay) for target in targets
+            _stage_node(folder, manifest, target, hold, on_rows, mark, files if target is targets[0] else {}, in_rows, replay)
+            for target in targets
         ]
         for directory in directories:
             _install(directory.path)
@@ -191,14 +207,16 @@ def _install(path: Path) -> None:
             sync_directory(path)
 
 
-def _copy_durably(source: Path, target: Path) -> None:
-    shutil.copytree(source, target)
-    for path in (*target.rglob("*"), target):
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+def _copy_durably(files: Mapping[Path, Path], target: Path) -> None:
+    """Copy each file to its relative path below `target`. The copies do not get the originals' modes, which may be open to everybody."""
+    for name, source in files.items():
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        with source.open("rb") as original, (target / name).open("wb") as copy:
+            shutil.copyfileobj(original, copy)
+            copy.flush()
+            os.fsync(copy.fileno())
+    for parent in {parent for name in files for parent in name.parents}:
+        sync_directory(target / parent)
 
 
 def _stage_node(
@@ -208,7 +226,8 @@ def _stage_node(
     hold: bool,
     on_rows: Callable[[int], None],
     mark: str,
-    extras: Sequence[Path],
+    files: Mapping[Path, Path],
+    blobs: Sequence[str],
     replay: ReplayGroups | None,
 ) -> RestoredNode:
     node, path = settings.node.id, data_dir(settings)
@@ -226,11 +245,10 @@ def _stage_node(
         on_rows(count)
 
     try:
-        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows, replay=replay)
+        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows, blobs=blobs, replay=replay)
     finally:
         store.close()
-    for extra in extras:
-        _copy_durably(extra, staging / extra.name)
+    _copy_durably(files, staging)
     with (staging / _MARK_NAME).open("w") as file:
         file.write(mark)
         file.flush()
@@ -263,12 +281,13 @@ def fill_node(
     *,
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
+    blobs: Sequence[str] = (),
     replay: ReplayGroups | None = None,
 ) -> list[int]:
     """Write the groups that belong on `settings.node.id` into a store, without syncing it. Return their numbers.
 
     The store must be new, or come from an interrupted call with the same arguments. A group's state is written last, so it shows that
-    the group is complete.
+    the group is complete. `blobs` names the backup's files that become replicated blobs.
     """
     marker = bytes.fromhex(manifest.id) if hold else b""
     old_count, new_count = manifest.group_count, settings.cluster.group_count
@@ -276,7 +295,7 @@ def fill_node(
     deleted_tenants = manifest.deleted_tenants if isinstance(manifest, RebuiltManifest) else None
     if settings.cluster.nodes:
         identity = LocalIdentityStore.open(store, settings, random.SystemRandom())
-        identity.restore(InitialCluster.of(settings, origin=origin_of(manifest, hold=hold)))
+        identity.restore(InitialCluster.of(settings, origin=origin_of(manifest, hold=hold, blob_count=len(blobs))))
     complete = stored_groups(store)
     for entry in manifest.groups:
         wanted = [group for group in groups_from(entry.group, old_count, new_count) if group in held]
@@ -290,6 +309,7 @@ def fill_node(
         _delete_rows(store, wanted)
         for group, state in replay(store, wanted):
             finish_replayed_group(store, group, state)
+    write_blob_rows(store, folder / BLOBS_NAME, blobs, held, new_count)
     puts: Puts = {}
     add_directory_format(store, puts, max(manifest.format, *(state.format for state in stored_groups(store).values())))
     store.write(puts)

@@ -5,6 +5,7 @@ Rows are written with msgspec, and by compiled code. As an independent check of 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -34,7 +35,14 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
+from wheelsched.services.backup.blob_copies import check_blobs, describe_absent
+from wheelsched.services.backup.blob_index import BlobIndex
 from wheelsched.services.backup.format import BackupGroupReader, BackupManifest, BackupUnusable, ManifestGroupEntry, read_manifest
+from wheelsched.services.blobs.names import refs_absent_from
+from wheelsched.store.object_store import ObjectStore
+
+# Releases before 0.10.0 left a single node's blobs out of a one-off backup.
+BLOBS_REMEDY: Final = "copy the folder `blobs` from the old data directory into the backup"
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,
@@ -75,20 +83,40 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
 }
 
 
-def verify(folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> tuple[BackupManifest, list[str]]:
-    """Return the manifest and a list of errors, one for each damaged file. Raise `BackupUnusable` if the manifest itself is unusable."""
+def verify(
+    folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None, blobs_url: str = ""
+) -> tuple[BackupManifest, list[str]]:
+    """Return the manifest and a list of errors, for damaged files and missing blobs. Raise `BackupUnusable` if the manifest is unusable.
+
+    Blobs that the backup does not have are looked up in `blobs_url`, which defaults to the cluster's. That may raise `Unavailable`.
+    """
+    index = BlobIndex()
+    manifest, faults = verify_groups(folder, index, on_group)
+    is_index_complete, blobs = not faults, check_blobs(folder, manifest, index)
+    faults += blobs.faults.values()
+    if not (blobs.outside and is_index_complete):
+        return manifest, faults
+    if not (url := blobs_url or manifest.blobs_url):
+        faults.append(f"{describe_absent(blobs.outside, 'the backup')}; {BLOBS_REMEDY}, or give the cluster's blobs.url with --blobs-url")
+    elif absent := asyncio.run(refs_absent_from(ObjectStore(url, "blobs.url"), blobs.outside)):
+        faults.append(describe_absent(absent, url))
+    return manifest, faults
+
+
+def verify_groups(folder: Path, index: BlobIndex, on_group: Callable[[ManifestGroupEntry], None]) -> tuple[BackupManifest, list[str]]:
+    """Like `verify`, but only add the groups to `index` instead of checking the blobs."""
     manifest = read_manifest(folder)
     faults = []
     for entry in manifest.groups:
         try:
-            _verify_group(folder, entry)
+            _verify_group(folder, entry, index)
         except BackupUnusable as error:
             faults.append(str(error))
         on_group(entry)
     return manifest, faults
 
 
-def _verify_group(folder: Path, entry: ManifestGroupEntry) -> None:
+def _verify_group(folder: Path, entry: ManifestGroupEntry, index: BlobIndex) -> None:
     file = BackupGroupReader(folder, entry)
     for chunk in file.chunks():
         try:
@@ -97,6 +125,7 @@ def _verify_group(folder: Path, entry: ManifestGroupEntry) -> None:
                     format0.check_row(chunk.family, key, value)
             else:
                 _read_rows(chunk)
+                index.add_chunk(chunk)
         except Exception as error:  # a decoder can raise anything on bad bytes
             raise BackupUnusable(
                 f"{folder / entry.file} contains a {chunk.family} row that this release cannot read: {error}; use the release that wrote it"

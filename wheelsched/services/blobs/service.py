@@ -8,6 +8,7 @@ import io
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 import structlog
@@ -18,8 +19,9 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.blob_refs import blob_id
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
-from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
+from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
+from wheelsched.core.platforms import path_of_file_url
 from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
@@ -29,8 +31,12 @@ from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
 from wheelsched.runtime.trusted_time import TrustedTime
+from wheelsched.services.blobs.leftovers import LeftoverBlobs
+from wheelsched.services.blobs.names import day_of
 from wheelsched.services.blobs.replicated import ReplicatedBlobs
+from wheelsched.services.storage_owner import DataIdentity, LocationOwnership
 from wheelsched.store import Store
+from wheelsched.store.data_directory import BLOBS_NAME
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
 # Concurrent uploads. The same number is reserved for tenants with no upload in progress, so another's slow uploads cannot block them.
@@ -41,8 +47,8 @@ UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_RETRY_MS: Final = 600_000
-# A node that has started without its data references no blob, although a shared store may be full of its own. So the daily sweep of such
-# a store deletes a blob only this long after it first found it unreferenced, which leaves time to restore a backup.
+# One-off backups do not copy the blobs in a shared store. So its daily sweep deletes a blob only this long after it first found it
+# unreferenced, which leaves time to restore one.
 SHARED_GRACE_MS: Final = 7 * 86_400_000
 CHECK_INTERVAL_S: Final = 10.0
 _UNUSED: Final = ".unused"
@@ -76,6 +82,7 @@ class BlobService:
         trusted_time: TrustedTime,
         rng: Rng,
         is_held: Callable[[], bool],
+        identity: DataIdentity,
     ) -> None:
         self._store = store
         self._replicas = replicas
@@ -91,14 +98,24 @@ class BlobService:
         # A restore from a continuous backup needs the blobs of its time. The backup has its own copies of local ones.
         self._keep_ms = settings.backups.keep_s * 1_000 if settings.backups.url and not self.is_local else 0
         if self.is_local and not url:
-            url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
+            url = MEMORY_URL if self._folder is None else (self._folder / BLOBS_NAME).as_uri()
         self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
         self._may_be_shared = bool(url) and not self.is_local
+        self.ownership = LocationOwnership(self.objects, "blobs.url", identity) if self.objects and self._may_be_shared else None
+        self._leftovers: LeftoverBlobs | None = None
+        if self._folder is not None and _has_leftovers(self._folder / BLOBS_NAME, url):
+            self._leftovers = LeftoverBlobs(self._folder / BLOBS_NAME, self.objects, self.replicated, is_held)
         self._uploading: list[str] = []  # the tenant of each upload in progress
         self._bandwidth = BandwidthLimit(UPLOAD_BYTES_PER_S)
         self._sweep_at_ms = 0
         self._sweep_lock = asyncio.Lock()
         leaders.serve(REFERENCED, self._referenced_here)
+
+    @property
+    def local_stores(self) -> list[ObjectStore]:
+        """The stores whose blobs are in this machine's data directory, and would be lost with it."""
+        leftovers = [] if self._leftovers is None else [self._leftovers.objects]
+        return [self.objects] if self.is_local and self.objects is not None else leftovers
 
     # Upload and download.
 
@@ -136,12 +153,12 @@ class BlobService:
         try:
             # Name the temporary file like a new blob, so that the sweep removes it if the node crashes.
             began_ms = self._trusted_time.latest_ms()
-            file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
+            file = await objects.new_file(f"{day_of(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._bandwidth)
             tail = await self._tail_of(file, by_content)
             now_ms = self._trusted_time.latest_ms()
             ref = make_ref(now_ms, tail)
-            await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
+            await objects.put(f"{day_of(now_ms)}/{tenant}/{ref}", file)
         finally:
             with suppress(OSError):
                 await asyncio.to_thread(file.close)  # freeing 64 MiB takes the file system a while
@@ -156,8 +173,10 @@ class BlobService:
         at_ms = uploaded_at_ms(ref)
         if at_ms is None or at_ms > INSTANT_MS_MAX:
             return None
-        if self.objects is not None and (found := await self._open_object(self.objects, f"{_day(at_ms)}/{tenant}/{ref}")):
-            return found
+        # The leftovers come first, because a blob leaves them only after it has reached its new place.
+        for objects in (None if self._leftovers is None else self._leftovers.objects, self.objects):
+            if objects is not None and (found := await self._open_object(objects, f"{day_of(at_ms)}/{tenant}/{ref}")):
+                return found
         size = await self.replicated.size(tenant, ref)
         return BlobDownload(size, self.replicated.pieces(tenant, ref, size)) if size else None
 
@@ -172,6 +191,9 @@ class BlobService:
     # Garbage collection.
 
     async def run(self) -> None:
+        if self._leftovers is not None:
+            await self._leftovers.run()
+            self._leftovers = None
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self.run_once()
@@ -192,7 +214,7 @@ class BlobService:
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
         keep_ms = max(self._keep_ms, SHARED_GRACE_MS) if self._may_be_shared and not tenant else self._keep_ms
-        is_done = self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, keep_ms)
+        is_done = self.objects is None or await self.sweep_store(self.objects, self.ownership, tenant, before_ms, keep_ms)
         with LogAndSuppressErrors("blob sweep"):
             return await self._sweep_replicated(tenant, before_ms) and is_done
         return False
@@ -224,19 +246,23 @@ class BlobService:
             log.info("blobs_swept", deleted=count)
         return True
 
-    async def sweep_store(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
+    async def sweep_store(
+        self, objects: ObjectStore, ownership: LocationOwnership | None, tenant: str, before_ms: int, keep_ms: int
+    ) -> bool:
         """Like `sweep`, for any store of this cluster's blobs. A blob is deleted `keep_ms` after a sweep first finds it unreferenced."""
         if self._is_held():  # this may be a copy of the cluster that owns the blobs
             return False
         with LogAndSuppressErrors("blob sweep"):
-            return await self._sweep(objects, tenant, before_ms, keep_ms)
+            return await self._sweep(objects, ownership, tenant, before_ms, keep_ms)
         return False
 
-    async def _sweep(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
+    async def _sweep(self, objects: ObjectStore, ownership: LocationOwnership | None, tenant: str, before_ms: int, keep_ms: int) -> bool:
         count = 0
         try:
+            if ownership is not None and not await ownership.may_delete():
+                raise Unavailable(ownership.problem)
             for day in await objects.folders():
-                if day <= _day(max(before_ms, 0)):
+                if day <= day_of(max(before_ms, 0)):
                     async for names in objects.names(f"{day}/{tenant}"):
                         unreferenced = await self._unreferenced(names, before_ms)
                         if keep_ms:
@@ -294,8 +320,9 @@ class BlobService:
         return referenced
 
 
-def _day(at_ms: int) -> str:
-    return format_instant(at_ms)[:10]
+def _has_leftovers(folder: Path, url: str) -> bool:
+    """Return whether the data directory's `folder` exists, although the blobs are now kept at `url` or in the replicated store."""
+    return folder.is_dir() and not (url.startswith("file:") and path_of_file_url(url).resolve().is_relative_to(folder.resolve()))
 
 
 async def _within_replicated_limit(body: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

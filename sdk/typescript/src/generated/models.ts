@@ -627,7 +627,7 @@ export interface CompletionResults {
 /**
  * The cluster's continuous backup. `lagS` is how many seconds of changes a restore would lose in the group that is furthest behind.
  * `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold. `warning` names a
- * missing file, or says that old files cannot be deleted, or that the cluster began empty although its name had a backup.
+ * missing file, or says that old files cannot be deleted.
  */
 export interface ContinuousBackupInfo {
   state: "behind" | "current" | "held" | "off" | "starting";
@@ -1475,7 +1475,7 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -2068,7 +2068,7 @@ export interface TenantActivity {
   /** Its share of all tenants' creates and starts, from 0 to 1. */
   loadShare: number;
   /** The codes of its problems, worst first. */
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
 }
 
 /** A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted. */
@@ -2234,7 +2234,7 @@ export interface TroubleEventData {
 export interface TroubleInfo {
   /** Only with `allTenants`, and omitted for a problem of the cluster. */
   tenant?: string;
-  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk";
+  code: "at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */

@@ -10,7 +10,6 @@ const WARNINGS = [
   "zone-risk",
   "machine-risk",
   "backup-behind",
-  "began-empty",
 ];
 
 export const problemTone = (code) => (WARNINGS.includes(code) ? "warn" : "bad");

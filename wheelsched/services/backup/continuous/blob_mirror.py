@@ -9,10 +9,12 @@ from typing import Final
 
 from wheelsched.core.clock import Clock
 from wheelsched.core.instants import format_instant
-from wheelsched.model.blobs import KEPT_MS, uploaded_at_ms
+from wheelsched.model.blobs import KEPT_MS
 from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous.layout import seal
+from wheelsched.services.blobs.names import is_blob
 from wheelsched.services.blobs.service import SWEEP_EVERY_MS, SWEEP_RETRY_MS, BlobService
+from wheelsched.services.storage_owner import LocationOwnership
 from wheelsched.store.object_store import ObjectStore
 
 _DAY_MS: Final = 86_400_000
@@ -86,11 +88,7 @@ class BlobMirror:
             await self._copies.put(name, io.BytesIO(data))
             self._on_stored(len(data))
 
-    async def sweep_if_due(self) -> None:
+    async def sweep_if_due(self, ownership: LocationOwnership) -> None:
         if (now_ms := self._clock.mono_ms()) >= self._sweep_at_ms:
-            is_done = await self._blobs.sweep_store(self._copies, "", self._trusted_time.expiry_ms() - KEPT_MS, self._keep_ms)
+            is_done = await self._blobs.sweep_store(self._copies, ownership, "", self._trusted_time.expiry_ms() - KEPT_MS, self._keep_ms)
             self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
-
-
-def is_blob(name: str) -> bool:
-    return uploaded_at_ms(name.rpartition("/")[2]) is not None

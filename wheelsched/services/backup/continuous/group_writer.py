@@ -280,6 +280,7 @@ class GroupBackupWriter:
             keep_s=context.settings.backups.keep_s,
             lag_max_s=context.settings.backups.lag_max_s,
             is_stopping=context.is_stopping(self.group),
+            blobs_url=context.settings.blobs.url if context.blobs is None else "",
         )
         self._head_number = max(self._head_number + 1, context.clock.wall_ms() // layout.HEAD_NUMBER_MS if head.restorable else 0)
         name = layout.head_name(context.timeline, self.group, self.term, self._head_number, self._id)

@@ -106,6 +106,7 @@ class GroupHead(msgspec.Struct, kw_only=True):
     keep_s: int = 604_800  # the cluster's `backups.keep_s`, which release 0.3 did not record
     lag_max_s: int = 60  # its `backups.lag_max_s`, which is recorded since release 0.5
     is_stopping: bool = False  # a clean stop was about to end the group's majority
+    blobs_url: str = ""  # the cluster's `blobs.url`, which is recorded since release 0.10
 
     @property
     def restorable(self) -> list[LogChain]:

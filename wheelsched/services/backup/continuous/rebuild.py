@@ -34,12 +34,12 @@ from wheelsched.model.rows import GroupState, decode_group
 from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
 from wheelsched.services.backup.capture import SLICE_BYTES
 from wheelsched.services.backup.continuous import layout
-from wheelsched.services.backup.continuous.blob_mirror import is_blob
-from wheelsched.services.backup.continuous.empty_start import began_empty
 from wheelsched.services.backup.continuous.group_writer import entry_bytes
+from wheelsched.services.backup.continuous.later_access import AccessChanges, AccessRows, find_changes
 from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart, DamagedFile, LogChain, LogSegment
 from wheelsched.services.backup.continuous.timelines import Timeline, summarize, without_files
 from wheelsched.services.backup.format import BackupGroupWriter, BackupUnusable, ManifestGroupEntry, RebuiltManifest
+from wheelsched.services.blobs.names import is_blob
 from wheelsched.store import Store, StoreError
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.object_store import ObjectStore
@@ -93,7 +93,8 @@ class TimelineReader:
     on_file: Callable[[str, bytes], None] | None = None  # gets the name and content of each intact file that a replay reads
     skips_missing_blobs: bool = False
     missing_blobs: set[str] = field(default_factory=set)  # the references of those that were skipped
-    began_empty: bool = False  # known once the meta group has been rebuilt
+    successors: Sequence[Timeline] = ()  # the timelines on which the cluster may have continued, whose revocations count too
+    access_changes: AccessChanges = field(default_factory=AccessChanges)  # known once the meta group has been rebuilt
     _replicated_refs: set[str] | None = None
 
     # Restoring.
@@ -121,14 +122,15 @@ class TimelineReader:
                 replayed = await self._replay(store, group, at_ms, first_ms - _CLOCKS_APART_MS)
                 if group == keys.META_GROUP:
                     deleted = _deleted_tenants(replayed)
-                    self.began_empty = began_empty(store, replayed.replica.state)
+                    await self._keep_access_ended(replayed, folder)
                 entries.append(await _write_group_file(replayed, folder))
                 formats.append(replayed.replica.state.format)
         # Nodes are restored separately, and form a cluster only if this id shows that they have the same data.
         point = at_ms or [head.restorable[-1].index for _, head in sorted(timeline.heads.items())]
+        source = [timeline.id, point, deleted, *sorted(self.access_changes.rows.items())]
         return RebuiltManifest(
             format=max(formats),
-            id=hashlib.blake2b(msgspec.json.encode([timeline.id, point, deleted]), digest_size=16).hexdigest(),
+            id=hashlib.blake2b(msgspec.json.encode(source), digest_size=16).hexdigest(),
             release=about.release,
             cluster=about.cluster,
             cluster_id="",
@@ -140,6 +142,34 @@ class TimelineReader:
             groups=tuple(entries),
             deleted_tenants=tuple(deleted),
         )
+
+    async def _keep_access_ended(self, meta: _ReplayedGroup, scratch: Path) -> None:
+        """Apply the later revocations and rotations to the replayed meta group."""
+        restored = AccessRows.read(meta.store, meta.replica.state)
+        own = await self._last_access_rows(scratch)
+        later = [own] if own is not None and own.applied_index > restored.applied_index else []
+        for timeline in sorted(self.successors, key=lambda timeline: timeline.ends_ms):
+            rows = await TimelineReader(self.objects, timeline)._last_access_rows(scratch)
+            if rows is not None and rows.continues_another:
+                later.append(rows)
+        self.access_changes = find_changes(restored, later)
+        meta.store.write({keys.META: self.access_changes.rows})
+        meta.store.flush(keys.META_GROUP)
+
+    async def _last_access_rows(self, scratch: Path) -> AccessRows | None:
+        """Return the tokens and signing keys at the last time to which the meta group can be replayed, or None if there is none."""
+        while self.timeline.heads[keys.META_GROUP].restorable:
+            chain, base = self.timeline.start_of(keys.META_GROUP, None)
+            try:
+                with self.scratch_store(chain.bytes_from(base), scratch) as store:
+                    replayed = await self.load_base(store, keys.META_GROUP, base)
+                    async for _ in self.apply_log(replayed, chain, base, None):
+                        pass
+                    store.flush(keys.META_GROUP)
+                    return AccessRows.read(store, replayed.replica.state)
+            except DamagedFile as error:
+                self.timeline = await without_files(self.objects, self.timeline, [error])
+        return None
 
     async def replay_into(self, store: Store, group: int, at_ms: int | None) -> GroupState:
         """Write a data group's rows into a store that has none of them, and return the group's state. This fails like `rebuild`."""
@@ -269,7 +299,7 @@ class TimelineReader:
 
     async def blob_names(self) -> list[str]:
         folder = layout.blobs_folder(self.timeline.id)
-        return [name.removeprefix(f"{folder}/") async for names in self.objects.names(folder) for name in names if is_blob(name)]
+        return list(filter(is_blob, [name.removeprefix(f"{folder}/") async for names in self.objects.names(folder) for name in names]))
 
     async def read_blob(self, name: str) -> bytes:
         folder = layout.blobs_folder(self.timeline.id)

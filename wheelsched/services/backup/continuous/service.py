@@ -38,12 +38,12 @@ from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.base_copies import BaseCopyUploader
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
-from wheelsched.services.backup.continuous.empty_start import EarlierTimelineFinder, began_empty
 from wheelsched.services.backup.continuous.group_writer import READ_BYTES, BackupContext, GroupBackupWriter, TimelineEnded
 from wheelsched.services.backup.continuous.stopped_nodes import StoppedNodes
 from wheelsched.services.backup.continuous.timelines import read_heads
 from wheelsched.services.backup.format import BackupUnusable, group_name
 from wheelsched.services.blobs.service import BlobService
+from wheelsched.services.storage_owner import DataIdentity, LocationOwnership
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 from wheelsched.store.object_store_errors import ObjectStoreError
@@ -85,7 +85,6 @@ class GroupBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     warning: str = ""  # a problem that does not keep the present from being restored
     head: str = ""  # the name of the newest head
-    earlier_timeline: str = ""  # set for the meta group if the cluster began empty, although its name had this timeline
 
 
 REPORTS: Final[Rpc[list[GroupBackupReport]]] = Rpc("backup_reports", tuple[()], list[GroupBackupReport], is_safe=True)
@@ -112,6 +111,7 @@ class ContinuousBackupService:
         trusted_time: TrustedTime,
         rng: Rng,
         blobs: BlobService,
+        identity: DataIdentity,
         *,
         feed_id: Callable[[], Awaitable[bytes]],
         is_held: Callable[[], bool],
@@ -136,7 +136,8 @@ class ContinuousBackupService:
         self._bases = BaseCopyUploader(store)
         self._context: BackupContext | None = None
         self._mirror: BlobMirror | None = None
-        self._earlier: EarlierTimelineFinder | None = None
+        self.ownership = LocationOwnership(open_bucket(settings.backups.url), "backups.url", identity) if self.is_on else None
+        self._owned_until_ms = 0
         self._writers: dict[int, tuple[GroupBackupWriter, asyncio.Task[None]]] = {}
         self._reports = {group: GroupBackupReport(group=group) for group in self._groups}
         self._errors: dict[int | None, str] = {}  # by group; None stands for base copies
@@ -332,7 +333,6 @@ class ContinuousBackupService:
             on_change=self._base_due.set,
             is_stopping=self._stopped.end_majority,
         )
-        self._earlier = EarlierTimelineFinder(self._context.objects, timeline)
 
     def _count_stored(self, size: int) -> None:
         self._stored_bytes += size
@@ -354,16 +354,9 @@ class ContinuousBackupService:
             next_s = loop.time() + self._interval_s
             if not await self._upload(writer):
                 next_s = loop.time() + min(_RETRY_S, self._interval_s)
-            elif writer.group == META_GROUP:
-                await self._look_for_earlier_timeline(writer)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(next_s):
                     await writer.wake.wait()
-
-    async def _look_for_earlier_timeline(self, writer: GroupBackupWriter) -> None:
-        with self._skipping_failed_checks():
-            if self._earlier and writer.published and began_empty(self._store, self._replicas.group_state(META_GROUP)):
-                await self._earlier.update(writer.published, self._clock.wall_ms())
 
     async def _upload(self, writer: GroupBackupWriter) -> bool:
         is_done = False
@@ -390,8 +383,8 @@ class ContinuousBackupService:
                     await self._upload_everywhere(list(self._groups))
             else:
                 self._errors.pop(None, None)
-            if self._mirror is not None and META_GROUP in self._writers:
-                await self._mirror.sweep_if_due()
+            if self._mirror is not None and self.ownership is not None and META_GROUP in self._writers:
+                await self._mirror.sweep_if_due(self.ownership)
 
     # Checking and pruning.
 
@@ -436,6 +429,7 @@ class ContinuousBackupService:
         if self._clock.mono_ms() < self._prune_at_ms:
             return
         try:
+            await self._check_ownership()
             for writer in writers:
                 is_late = self.lag_s(self._reports[writer.group]) > self._interval_s + _STALLED_S
                 with suppress(NotLeader):
@@ -449,6 +443,13 @@ class ContinuousBackupService:
             self._pruning_failures += 1
         else:
             self._pruning_error, self._pruning_failures = "", 0
+
+    async def _check_ownership(self) -> None:
+        """Raise `Unavailable` if the location is another cluster's. A good result is kept for a while, to save an idle node's requests."""
+        if self.ownership is not None and self._clock.mono_ms() >= self._owned_until_ms:
+            if not await self.ownership.may_delete():
+                raise Unavailable(self.ownership.problem)
+            self._owned_until_ms = self._clock.mono_ms() + _CHECK_EVERY_MS
 
     def _is_running(self, writer: GroupBackupWriter) -> bool:
         return self._is_current(writer) and any(writer is running for running, _ in self._writers.values())
@@ -502,8 +503,6 @@ class ContinuousBackupService:
         if len(writer.missing) > 1:
             lost += f", and so are {len(writer.missing) - 1:,} more files"
         report = replace(report, head=writer.head_name, warning=lost or self._pruning_error)
-        if group == META_GROUP and self._earlier is not None:
-            report = replace(report, earlier_timeline=self._earlier.found)
         if (usable := writer.usable) is not None:
             chain, bases = usable
             report = replace(report, from_ms=bases[0].time_ms, until_ms=chain.until_ms, base_ms=bases[-1].time_ms)
@@ -572,7 +571,7 @@ class ContinuousBackupService:
     def warning_of(self, reports: Sequence[GroupBackupReport]) -> str:
         """Return a problem that affects only earlier times or the backup's size, or an empty string if there is none."""
         warnings = (f"{report.node}: {report.warning}" for report in reports if report.node and report.warning)
-        return next(warnings, "") or _describe_empty_start(reports)
+        return next(warnings, "")
 
     def last_error(self) -> str:
         """Return why the backup was failing at the last poll, or an empty string."""
@@ -590,8 +589,6 @@ class ContinuousBackupService:
         late = [report for report in reports if self.lag_s(report) > limit_s and (report.until_ms or report.error or not report.node)]
         if late:
             yield "backup-behind", len(late), f"the backup of {len(late)} groups is behind; `wheelsched backups status` shows why"
-        if detail := _describe_empty_start(reports):
-            yield "began-empty", self._settings.cluster.group_count, detail
 
     def state_of(self, reports: Sequence[GroupBackupReport]) -> Literal["off", "held", "starting", "current", "behind"]:
         if not self.is_on:
@@ -613,14 +610,6 @@ class ContinuousBackupService:
         yield "backup_lag_max_seconds", (), self._settings.backups.lag_max_s if self.is_on else 0
         yield "backup_groups_failing", (), sum(bool(report.error) for report in own)
         yield "backup_uploaded_bytes_total", (), self._stored_bytes
-
-
-def _describe_empty_start(reports: Sequence[GroupBackupReport]) -> str:
-    earlier = next((report.earlier_timeline for report in reports if report.earlier_timeline), "")
-    return earlier and (
-        f"this cluster began empty, but its name has the earlier backup timeline {earlier}; if jobs are missing, check node.data_dir or "
-        "restore that timeline, and otherwise move it out of backups.url"
-    )
 
 
 def _describe(error: Exception) -> str:

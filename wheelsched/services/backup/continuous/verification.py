@@ -9,11 +9,15 @@ from typing import Final
 
 from wheelsched.model import keys
 from wheelsched.model.blobs import REF, naming_key, uploaded_at_ms
+from wheelsched.services.backup.blob_copies import describe_absent
+from wheelsched.services.backup.blob_index import BlobIndex
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.layout import DamagedFile, LogChain
 from wheelsched.services.backup.continuous.rebuild import TimelineReader
 from wheelsched.services.backup.continuous.timelines import Timeline, read_heads, without_files
+from wheelsched.services.blobs.names import refs_absent_from
 from wheelsched.store import Store
+from wheelsched.store.object_store import ObjectStore
 
 _REF: Final = re.compile(REF.pattern.encode())
 
@@ -23,21 +27,26 @@ def bytes_to_verify(timeline: Timeline) -> int:
     return sum(sum(base.bytes for base in chain.bases) + chain.log_bytes - chain.bases[0].log_bytes for chain in chains)
 
 
-async def verify(reader: TimelineReader) -> list[str]:
+async def verify(reader: TimelineReader, blobs_url: str = "") -> list[str]:
     """Replay each group to its end, and check every other file's checksum. Return a line for each problem.
 
-    Afterwards, `reader.timeline` covers only the times that need no missing or damaged file.
+    Afterwards, `reader.timeline` covers only the times that need no missing or damaged file. If `blobs_url` is given, it must have
+    the blobs that are in use at the end of the timeline.
     """
-    mentioned = {group: await _verify_group(reader, group) for group in sorted(reader.timeline.recorded)}
+    index = BlobIndex()
+    mentioned = {group: await _verify_group(reader, group, index) for group in sorted(reader.timeline.recorded)}
     blob_faults = await _verify_blobs(reader, mentioned) if mentioned and reader.timeline.about.has_blobs else []
     timeline = reader.timeline
+    is_outside = blobs_url and not timeline.faults and not timeline.about.has_blobs
+    if is_outside and (absent := await refs_absent_from(ObjectStore(blobs_url, "blobs.url"), index.outside_rows)):
+        blob_faults.append(describe_absent(absent, blobs_url))
     pruned = await _pruned_since(reader) if timeline.lost else set()
     lost = [problem for name, problem in timeline.lost.items() if name not in pruned]
     return list(dict.fromkeys([*timeline.head_faults, *lost, *blob_faults]))
 
 
-async def _verify_group(reader: TimelineReader, group: int) -> set[str]:
-    """Check one group's files, and return every text in them that looks like a blob's reference."""
+async def _verify_group(reader: TimelineReader, group: int, index: BlobIndex) -> set[str]:
+    """Check one group's files, add its last state to `index`, and return every text in them that looks like a blob's reference."""
     head, intact, mentioned = reader.timeline.recorded[group], set[str](), set[str]()
 
     def on_file(name: str, content: bytes) -> None:
@@ -52,6 +61,8 @@ async def _verify_group(reader: TimelineReader, group: int) -> set[str]:
             with reader.scratch_store(chain.bytes_from(base), None) as store:
                 async for _ in reader.apply_log(await reader.load_base(store, group, base), chain, base, None):
                     pass
+                store.flush(group)
+                index.add_group(store, group)
             break
         except DamagedFile as error:
             reader.timeline = await without_files(reader.objects, reader.timeline, [error])
