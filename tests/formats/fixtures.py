@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from tests.formats.story import ADMIN
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.forked_executor import FORKED_EXECUTOR
 from tests.harness.process import NodeProcess
@@ -21,8 +20,7 @@ CLUSTER_GROUPS: Final = 4
 
 def _settings(folder: Path) -> dict[str, object]:
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "admin-token").write_text(ADMIN)
-    return {"auth.admin_token_file": str(folder / "admin-token"), "scheduler.canary_interval_s": 0}
+    return {"scheduler.canary_interval_s": 0}
 
 
 def single_node(folder: Path, **options: Any) -> NodeProcess:
@@ -49,7 +47,7 @@ def back_up_continuously(node: NodeProcess) -> None:
 def use_release(node: NodeProcess, tree: Path, format_version: int) -> None:
     node.release = tree
     if format_version == 0:  # it has neither tokens nor canaries
-        node.settings = {name: value for name, value in node.settings.items() if not name.startswith(("auth.", "scheduler.canary"))}
+        node.settings = {name: value for name, value in node.settings.items() if not name.startswith("scheduler.canary")}
 
 
 def set_clock(files: list[Path], now_ms: int) -> None:

@@ -20,6 +20,7 @@ from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.ids import parse_job_id
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import BackupSettings
+from wheelsched.model.backups import DATA_ID_KEY
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP
 from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
@@ -36,6 +37,11 @@ def group_folder(group):
     return layout.folder_of("", "", group).split("/")[2]
 
 
+def digest_of(rows):
+    """Hash a group's rows, apart from the data id, which a restore also gives to earlier times."""
+    return hash(tuple(row for row in rows if row[0] != DATA_ID_KEY))
+
+
 class Scene(Watcher):
     """A cluster under load that backs up to `bucket`, and what a restore must contain."""
 
@@ -48,7 +54,7 @@ class Scene(Watcher):
 
     def on_applied(self, node, group, index):
         if self.is_watching and (group, index) not in self.digests:
-            self.digests[group, index] = hash(tuple(node.state_rows(group)))
+            self.digests[group, index] = digest_of(node.state_rows(group))
 
     async def load(self):
         while True:
@@ -91,7 +97,7 @@ class Scene(Watcher):
         for at_ms in [None, *(self.rng.randint(*self.rng.choice(reader.timeline.ranges)) for _ in range(restores))]:
             rebuilt = await rebuild_all(reader, self.folder, at_ms)
             for group, state in rebuilt.states.items():
-                assert hash(tuple(rebuilt.rows[group])) == self.digests[group, state.applied_index]
+                assert digest_of(rebuilt.rows[group]) == self.digests[group, state.applied_index]
             first_ms, last_ms = reader.timeline.ends_ms if at_ms is None else (at_ms, at_ms)
             assert {job for job, (_, acknowledged_ms) in self.jobs.items() if acknowledged_ms < first_ms} <= rebuilt.job_ids
             if at_ms is not None:
