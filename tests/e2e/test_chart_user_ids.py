@@ -31,7 +31,7 @@ def upgrades_of_the_guide():
 @pytest.mark.skipif(not shutil.which("helm"), reason="no helm")
 @pytest.mark.parametrize(("values", "further"), [(EXAMPLE, [["--reuse-values"]]), (WITH_NULLS, [])], ids=["omitUserIds", "nulls"])
 def test_the_guides_upgrades_keep_the_user_ids_removed(tmp_path, values, further):
-    (tmp_path / "values.yaml").write_text(yaml.safe_dump(values))
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump(values | {"meshEncrypts": True}))
     with serving_helm_api() as url:
 
         def helm(*arguments):
