@@ -84,7 +84,7 @@ class _LimitedTransport(BlockingTransport):
                     continue
                 if not enqueue_s or not is_outage(error) or (began_s := sending.retried_since_s()) is None:
                     raise
-                deadline = deadline or EnqueueDeadline(self.outage, enqueue_s, began_s=began_s)
+                deadline = deadline or EnqueueDeadline(self.outage, enqueue_s, began_s + enqueue_s)
                 if (wait_s := deadline.take_pause(error, self.wait_s(_RETRIES))) is None:
                     raise
             await self.pause(wait_s)

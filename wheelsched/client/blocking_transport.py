@@ -25,8 +25,8 @@ T = TypeVar("T")
 _Probe = Callable[[], bool] | None
 
 _READ_BYTES: Final = 65_536
-# Setting a socket's timeout is a system call that gives up the GIL, so a smaller change than this is skipped.
-_TIMEOUT_TOLERANCE_S: Final = 0.005
+# Setting a socket's timeout is a system call that gives up the GIL, so a change by less than this share is skipped.
+_TIMEOUT_TOLERANCE: Final = 0.005
 
 
 def finished(call: Coroutine[Any, Any, T]) -> T:
@@ -79,8 +79,10 @@ class _Connection(Connection[_Probe]):
     def _wait(self, transfer: Callable[[Any], T], buffer: memoryview | int, request: Request, is_silent: _Probe) -> T:
         """Send or receive. Fail after the request's `timeout_s` or at its `until_s`, and probe after every `QUIET_S` without progress."""
         now_s = time.monotonic()
-        if (left_s := min(request.timeout_s, request.until_s + TRY_S_MIN - now_s)) <= 0:
+        if (left_s := request.until_s + TRY_S_MIN - now_s) <= 0:
             raise TimeoutError
+        if request.timeout_s < left_s:
+            left_s = request.timeout_s
         until_s = now_s + left_s
         # A probe is sent only if it can end before the request's own timeout does.
         while is_silent is not None and left_s > QUIET_S + PROBE.timeout_s:
@@ -94,7 +96,7 @@ class _Connection(Connection[_Probe]):
             if is_silent():
                 raise Silent
             left_s = max(until_s - time.monotonic(), QUIET_S)
-        if abs((self.socket.gettimeout() or -1.0) - left_s) > _TIMEOUT_TOLERANCE_S:
+        if abs((self.socket.gettimeout() or -1.0) - left_s) > _TIMEOUT_TOLERANCE * (1 + left_s):
             self.socket.settimeout(left_s)
         return transfer(buffer)
 

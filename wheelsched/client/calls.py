@@ -79,9 +79,9 @@ class Calls:
         self._auto_idempotency = auto_idempotency
         self.enqueue_timeout_s = transport.enqueue_timeout_s
 
-    def new_deadline(self, *, waits: bool = True) -> EnqueueDeadline:
+    def new_deadline(self, waits: bool = True) -> EnqueueDeadline:
         """Return the deadline of a request that enqueues, counted from now."""
-        return EnqueueDeadline(self.raw_transport.outage, self.enqueue_timeout_s, waits=waits and self.raw_transport.waits_for_outage)
+        return self.raw_transport.outage.new_deadline(self.enqueue_timeout_s, waits and self.raw_transport.waits_for_outage)
 
     @property
     def long_s(self) -> float:

@@ -9,6 +9,8 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import Final
 
+import msgspec
+
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
@@ -48,31 +50,35 @@ class OutageState:
     def __init__(self) -> None:
         self.failed_at_s = self.logged_at_s = self.stored_at_s = -math.inf
 
+    def new_deadline(self, timeout_s: float, waits: bool = True) -> EnqueueDeadline:
+        """Return the deadline of a request that begins now."""
+        began_s = time.monotonic()
+        if self.failed_at_s > self.stored_at_s:  # The calls ahead of this one may have held every thread for their own deadlines.
+            began_s = min(began_s, called_at_s.get())
+        return EnqueueDeadline(self, timeout_s, began_s + timeout_s, waits)
 
-class EnqueueDeadline:
-    """Limits the tries of one request that enqueues, and the pauses between them.
+
+class EnqueueDeadline(msgspec.Struct, gc=False):
+    """Limits the tries of one request that enqueues, and the pauses between them. It is a struct because every create makes one.
 
     Attributes:
         until_s: The deadline, on the monotonic clock.
         waits: Whether an outage is retried until then, however many tries that takes.
     """
 
-    __slots__ = ("_failure_count", "_paused_s", "_state", "_timeout_s", "until_s", "waits")
-
-    def __init__(self, state: OutageState, timeout_s: float, *, waits: bool = True, began_s: float | None = None) -> None:
-        began_s = time.monotonic() if began_s is None else began_s
-        if state.failed_at_s > state.stored_at_s:  # The calls ahead of this one may have held every thread for their own deadlines.
-            began_s = min(began_s, called_at_s.get())
-        self.until_s, self.waits = began_s + timeout_s, waits
-        self._state, self._timeout_s = state, timeout_s
-        self._failure_count, self._paused_s = 0, 0.0
+    state: OutageState
+    timeout_s: float
+    until_s: float
+    waits: bool = True
+    failure_count: int = 0
+    paused_s: float = 0.0
 
     def on_stored(self) -> None:
-        self._state.stored_at_s = time.monotonic()
+        self.state.stored_at_s = time.monotonic()
 
     def on_crowded(self) -> None:
         """Extend the deadline of a request that has only waited for a connection, while those ahead of it were succeeding."""
-        self.until_s = max(self.until_s, self._state.stored_at_s + self._timeout_s)
+        self.until_s = max(self.until_s, self.state.stored_at_s + self.timeout_s)
 
     def outlasts(self, error: WheelschedError) -> bool:
         """Return whether a retry after `error` does not count towards the client's `retries`."""
@@ -80,18 +86,18 @@ class EnqueueDeadline:
 
     def take_pause(self, error: WheelschedError, wait_s: float) -> float | None:
         """Return how much of `wait_s` to pause after `error`, or None if there is no time for another try."""
-        now_s, state = time.monotonic(), self._state
+        now_s, state = time.monotonic(), self.state
         if is_outage(error):
             state.failed_at_s = now_s
-            self._failure_count += 1
-        last_try_s = min(_LAST_TRY_S, self._timeout_s / 4)
+            self.failure_count += 1
+        last_try_s = min(_LAST_TRY_S, self.timeout_s / 4)
         # The pauses are added up too, because an application's tests may have frozen the clock.
-        spare_s = min(self.until_s - now_s, self._timeout_s - self._paused_s) - last_try_s
+        spare_s = min(self.until_s - now_s, self.timeout_s - self.paused_s) - last_try_s
         if spare_s < 0.001:
             return None
-        if self.waits and self._failure_count >= _FAILURES_BEFORE_WARNING and now_s >= state.logged_at_s + self._timeout_s:
+        if self.waits and self.failure_count >= _FAILURES_BEFORE_WARNING and now_s >= state.logged_at_s + self.timeout_s:
             state.logged_at_s = now_s
-            log.warning("enqueueing waits up to %g s for a node: %s", self._timeout_s, error.detail)
+            log.warning("enqueueing waits up to %g s for a node: %s", self.timeout_s, error.detail)
         wait_s = min(wait_s, spare_s)
-        self._paused_s += wait_s
+        self.paused_s += wait_s
         return wait_s

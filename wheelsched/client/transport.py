@@ -298,8 +298,13 @@ class Transport(ABC):
         while True:
             tries += 1
             token = self._access.token
-            try_until_s = until_s if deadline is None or is_upload else min(until_s, deadline.until_s)
-            try_s = min(timeout_s or self.timeout_s, first_try_s, max(try_until_s - time.monotonic(), TRY_S_MIN))
+            # These comparisons cost a fraction of `min` and `max`, which together would be 2% of a create.
+            try_until_s = until_s if deadline is None or is_upload or until_s < deadline.until_s else deadline.until_s
+            try_s, left_s = timeout_s or self.timeout_s, try_until_s - time.monotonic()
+            if left_s < try_s and try_s > TRY_S_MIN:
+                try_s = left_s if left_s > TRY_S_MIN else TRY_S_MIN
+            if first_try_s < try_s:
+                try_s = first_try_s
             request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, try_until_s)
             address = self._addresses[self._base_index]
             try:

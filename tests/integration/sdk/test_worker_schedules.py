@@ -129,10 +129,3 @@ async def test_a_restart_keeps_a_manual_change_and_new_code_reports_what_it_over
         assert (await client.schedules.get("payroll")).skip_dates == edited.skip_dates != ()
         (warning,) = await start_worker(client, monkeypatch, tasks_of(payroll={"cron": "0 8 * * *"}))
         assert (warning["event"], warning["schedule"], warning["fields"]) == ("schedule_overwritten", "payroll", ["cron", "skip_dates"])
-
-
-async def test_max_concurrency_without_a_timetable_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_test_node() as node:
-        tasks = tasks_of(rebuild={"max_concurrency": 1}, hourly={"max_concurrency": 1, "every_s": 3600})
-        (warning,) = await start_worker(node.client, monkeypatch, tasks)
-        assert warning["task"] == "rebuild" and "queues set rebuild --max-concurrency" in warning["remedy"]

@@ -11,7 +11,7 @@ import pytest
 from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import AsyncClient, Backoff, Client, Job, NewJob, creating, enqueue_deadline, transport
 from wheelsched.client.blocking_transport import BlockingTransport
-from wheelsched.client.enqueue_deadline import EnqueueDeadline, OutageState
+from wheelsched.client.enqueue_deadline import OutageState
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.worker import App
 
@@ -141,7 +141,7 @@ async def test_the_wait_for_a_thread_counts_during_an_outage(refusing_url, clock
 
 
 def test_a_job_that_needs_a_newer_format_is_not_waited_for():
-    deadline, error = EnqueueDeadline(OutageState(), 30), Unavailable("this needs format 8")
+    deadline, error = OutageState().new_deadline(30), Unavailable("this needs format 8")
     assert deadline.outlasts(error)
     error.required_format = 8
     assert not deadline.outlasts(error)
@@ -149,11 +149,11 @@ def test_a_job_that_needs_a_newer_format_is_not_waited_for():
 
 def test_the_wait_for_a_connection_does_not_count_while_other_jobs_are_stored(clock):
     state, error = OutageState(), transport.PoolExhausted("no connection")
-    waiting = EnqueueDeadline(state, 30)
+    waiting = state.new_deadline(30)
     clock.now_s = 40
     waiting.on_crowded()
     assert waiting.take_pause(error, 1) is None
-    EnqueueDeadline(state, 30).on_stored()
+    state.new_deadline(30).on_stored()
     waiting.on_crowded()
     assert waiting.take_pause(error, 1) == 1
 

@@ -117,7 +117,7 @@ def _compare_types(sent: Any, received: Any, members: list[Any], path: str, rule
 
 
 def _compare_records(sent: Any, received: Any, path: str, rules: Rules) -> Details:
-    kind, rules = type(received), rules._replace(is_converted=False) if rules.is_converted else rules
+    kind, rules = received.__class__, rules._replace(is_converted=False) if rules.is_converted else rules
     members = field_members(kind)
     details: Details = {}
     if is_model(kind):
@@ -151,7 +151,7 @@ def _lost_attribute(sent: Any, received: Any) -> str | None:
 
 def _compare_converted(sent: Any, received: Any, path: str, rules: Rules) -> Details:
     """Compare the dictionary that was given for a record."""
-    fields = field_members(type(received)) if isinstance(sent, Mapping) else {}
+    fields = field_members(received.__class__) if isinstance(sent, Mapping) else {}
     found = {
         f".{name}": compare(sent[name], field_of(received, name), members, f"{path}.{name}", rules._replace(is_converted=True))
         for name, members in fields.items()

@@ -32,4 +32,8 @@ class _LoopMethod:
 
 def needs_loop(blocking_name: str) -> Callable[[F], F]:
     """Return a decorator for an async method whose form for synchronous code is called `blocking_name`."""
-    return lambda method: cast(F, _LoopMethod(method, blocking_name))
+
+    def decorate(method: F) -> F:
+        return cast(F, _LoopMethod(method, blocking_name))
+
+    return decorate
