@@ -1,6 +1,7 @@
 """Real nodes delete nothing early, whatever their clocks show, and wherever their data has come from."""
 
 import shutil
+import signal
 from contextlib import contextmanager
 
 import pytest
@@ -104,7 +105,9 @@ def test_members_that_are_replaced_under_a_wrong_clock_delete_nothing(open_site)
     shutil.rmtree(node.data_dir)
     wait_until(lambda: site.call("cluster", "replace", "n3", "--url", site.url)[0] == 0, timeout_s=120)
     node.start()
-    site.cluster.wait("the new member leads", lambda: site.cluster.led_by("n3"), 240, pause_s=0.5)
+    for group in range(GROUP_COUNT):
+        wait_until(lambda group=group: site.call("cluster", "transfer", group, "n3", "--url", site.url)[0] == 0, timeout_s=120)
+    site.cluster.wait("the new member leads", lambda: site.cluster.led_by("n3"))
     work(site, by_ms)
     site.set_clocks(0)
     work(site, 0)
@@ -122,7 +125,7 @@ def test_a_restore_under_a_wrong_clock_deletes_nothing(open_site, make_node, tmp
     site.stop()
     document = {"cluster": {"group_count": GROUP_COUNT}, "node": {"data_dir": str(tmp_path / "restored")}, "http": {"port": 0}}
     (file := tmp_path / "restored.yaml").write_text(yaml.safe_dump(document))
-    code, _, error = site.call("restore", tmp_path / "backup", "-c", file, "--at", "latest")
+    code, _, error = site.call("restore", tmp_path / "backup", "-c", file)
     assert code == 0, error
     settings = SETTINGS | {"clock.offset_file": site.cluster.clock_file("n1")}
     url = make_node(settings=settings, command=("serve", "-c", str(file))).start()
@@ -131,3 +134,31 @@ def test_a_restore_under_a_wrong_clock_deletes_nothing(open_site, make_node, tmp
         client.queues.set("brief", retention_s=0)
         wait_until(lambda: http.call("GET", brief).status == 404, timeout_s=60)
         belongings.check_jobs(client)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [1, 3])
+def test_ordinary_gaps_and_corrections_cause_no_warning_about_time(open_site, size):  # noqa: F811
+    site = open_site(size)
+
+    def check_quiet(by_ms):
+        site.wait_settled(by_ms)
+        site.cluster.wait("no warning is left", lambda: site.get("/v1/cluster") and not {"data-ahead", "clock-off"} & set(site.warnings()))
+        logs = "".join(node.log() for node in site.cluster.nodes.values())
+        assert [event for event in ("rewind_began", "backup_timeline_switched", "clock_unset") if event in logs] == []
+
+    weekend_ms = 5 * DAY_MS // 2
+    for by_ms in (0, weekend_ms):
+        site.stop()
+        site.set_clocks(by_ms)
+        site.cluster.start()
+        check_quiet(by_ms)
+    # A test cannot advance the monotonic clock, so this is the sleep of a machine whose monotonic clock stands still.
+    for node in site.cluster.nodes.values():
+        node.signal(signal.SIGSTOP)
+    site.set_clocks(woken_ms := weekend_ms + DAY_MS // 3)
+    for node in site.cluster.nodes.values():
+        node.signal(signal.SIGCONT)
+    for by_ms in (woken_ms, woken_ms + 2_000, woken_ms - 2_000):
+        site.set_clocks(by_ms)
+        check_quiet(by_ms)
