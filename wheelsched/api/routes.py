@@ -436,6 +436,9 @@ _CHECKPOINT_NUMBER: Final = RouteParameter(
 _CLAIM_ID: Final = RouteParameter(
     limits.CLAIM_ID_HEADER, {"type": "string", "pattern": limits.CLAIM_ID_PATTERN}, "A new random id, by which the claim can be abandoned."
 )
+_ENFORCES_TIMEOUTS: Final = RouteParameter(
+    limits.ENFORCES_TIMEOUTS_HEADER, {"type": "boolean"}, "The worker enforces timeouts, and may keep the lease of a handler that runs on."
+)
 _LEASE: Final = RouteParameter(
     LEASE_HEADER, _STRING, "A running attempt's `lease_token`. With it, the scope `work` can read that job, its children and its flow."
 )
@@ -664,14 +667,14 @@ ROUTES: Final = (
           handler=claims.claim_queue, tag="claims", operation_id="claims_claim_queue", summary="Claim jobs from a queue.",
           body=ClaimRequest, body_optional=True, responses={200: Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX,
-          headers=(_CLAIM_ID,),
+          headers=(_CLAIM_ID, _ENFORCES_TIMEOUTS),
           description="Leases up to `max` due jobs to the caller." + _CLAIM_NOTE),
     Route(method="POST", path="/v1/claims", scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
           handler=claims.claim_queues, tag="claims", operation_id="claims_claim_queues",
           summary="Claim jobs from several queues, in order of preference.",
           body=ClaimMany, responses={200: Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX,
-          headers=(_CLAIM_ID,),
+          headers=(_CLAIM_ID, _ENFORCES_TIMEOUTS),
           description="Leases up to `max` due jobs to the caller, from any of `queues`." + _CLAIM_NOTE),
     Route(method="POST", path="/v1/claims:abandon", scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
           handler=claims.abandon, tag="claims", operation_id="claims_abandon", lane=RequestCategory.COMPLETIONS,

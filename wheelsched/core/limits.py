@@ -10,6 +10,7 @@ JOB_KEY_LENGTH_MAX = 255
 REPLACED_JOBS_MAX = 1_000
 # A claim gives the worker's capacity in a header, because a node of an earlier release would reject an unknown field.
 WORKER_SLOTS_HEADER = "Wheelsched-Worker-Slots"
+ENFORCES_TIMEOUTS_HEADER = "Wheelsched-Enforces-Timeouts"
 CLAIM_ID_HEADER = "Wheelsched-Claim-Id"
 CLAIM_ID_PATTERN = "^[A-Za-z0-9_-]{16,64}$"
 CHILDREN_MAX = 1_000_000
@@ -22,6 +23,7 @@ DELAY_S_MAX = 31_622_400  # 366 days
 WINDOW_S_MAX = 86_400
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 604_800
 TIMEOUT_S_LONG = 43_200  # for work from systems that have no time limit
+OVERTIME_S_MIN = 60  # see `timeouts.py`
 LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result or a broadcast on one node. Each may be a call to a peer, which accepts 10,000 at once.

@@ -65,6 +65,7 @@ _O_TIMED_OUT: Final = int(Outcome.TIMED_OUT)
 _O_RELEASED: Final = int(Outcome.RELEASED)
 # The one error that a success keeps: it says why the job has no result.
 _RESULT_REFUSED: Final = re.compile(rb'"type"\s*:\s*"ResultRefused"')
+_TIMED_OUT: Final = re.compile(rb'"type"\s*:\s*"TimedOut"')
 _REPORTED: Final = (_O_SUCCEEDED, _O_RETRYABLE, _O_FATAL, _O_CANCELLED, _O_TIMED_OUT)
 
 # A callback's receiver may ask for a retry delay of at most this many times the job's longest backoff.
@@ -202,10 +203,18 @@ def complete(context: ApplyContext, command: Complete) -> Reply:
         return _complete_again(context, command)
     if outcome not in _REPORTED:
         return Reply("invalid-request", f"a worker cannot report the outcome {outcome}")
+    outcome = _recorded_outcome(before, command)
     after = _end_attempt(
         context, before, outcome, command.jitter, error=command.error, result=command.result, retry_after_ms=command.retry_after_ms
     )
     return Reply(state=after)
+
+
+def _recorded_outcome(job: JobState, command: Complete) -> int:
+    """Return the outcome to record, which for a timeout is the same whoever enforces it. No worker does that before format 8."""
+    if command.outcome == _O_RETRYABLE and job.worker_enforces_timeout and _TIMED_OUT.search(command.error):
+        return _O_TIMED_OUT
+    return command.outcome
 
 
 @rule(SucceedWithBlob)
@@ -248,7 +257,7 @@ def _succeed_late(context: ApplyContext, before: JobState, result: bytes) -> Job
         stored_bytes=before.stored_bytes - len(done.error) + len(result),
     )
     context.txn.put(keys.DONE, done_key_of(context.group, after), encode_row(FinishedJobRow(after, done.job, b"", result)))
-    context.record_event("succeeded_late", before, after, actor=before.worker)
+    context.record_event("succeeded_late", before, after, actor=before.worker_name)
     context.change("succeeded_late", before, after)
     return after
 
@@ -260,7 +269,7 @@ def _complete_again(context: ApplyContext, command: Complete) -> Reply:
         and state.status not in (RUNNING, CANCEL_REQUESTED)
         and state.attempt == command.attempt
         and state.fencing == command.fencing
-        and state.outcome == command.outcome
+        and state.outcome == _recorded_outcome(state, command)
         and command.outcome in _REPORTED
         and command.tenant in ("", state.tenant)
     ):
@@ -319,7 +328,9 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     before = _leased(context, command, command.tenant)
     if before is None:
         if command.delay_ms > 0 and (lost := _lost(context, command)) is not None:
-            return Reply(state=context.revive(lost, context.waiting_again(lost, context.stamp_ms + command.delay_ms), actor=lost.worker))
+            return Reply(
+                state=context.revive(lost, context.waiting_again(lost, context.stamp_ms + command.delay_ms), actor=lost.worker_name)
+            )
         return _stale(command)
     is_acknowledged = before.outcome == ACKNOWLEDGED
     if is_acknowledged and command.undelivered:
@@ -538,7 +549,7 @@ def _worker_lost(code: str, what_happened: str) -> bytes:
 
 
 def _worker_of(job: JobState) -> str:
-    return f"worker {job.worker}" if job.worker else "its worker"
+    return f"worker {job.worker_name}" if job.worker_name else "its worker"
 
 
 def start_deadline_passed(context: ApplyContext, state: JobState) -> bool:

@@ -422,7 +422,7 @@ class ApplyContext:
             int(seen),
             before.attempt,
             outcome,
-            before.worker,
+            before.worker_name,
             before.started_at_ms,
             # Heartbeats extend a lease in memory only, so the stored expiry is too early for a lease that has just expired.
             self.time_ms if outcome == Outcome.LEASE_EXPIRED else before.lease_expires_at_ms,

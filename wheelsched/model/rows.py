@@ -65,6 +65,11 @@ def ready_index_of(state: JobState) -> int:
     return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
 
+# Precedes the name of a worker that enforces timeouts itself, in its claims and in `JobState.worker`. No valid name has this character. As
+# part of the name, it reaches the log by every way of claiming, and so a later leader too. Since format 8.
+ENFORCES_TIMEOUTS: Final = "!"
+
+
 class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A job's state row: everything that changes during its life. Times are Unix milliseconds, or 0 if they do not apply."""
 
@@ -90,7 +95,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     finished_at_ms: int = 0
     key_at_ms: int = 0  # the time in the idempotency key (engine/stable_keys.py); 0 to use `fire_at_ms`
     outcome: int = Outcome.NONE  # of the current or last attempt; `ACKNOWLEDGED` is a variant of RUNNING
-    worker: str = ""
+    worker: str = ""  # `worker_name`, which may follow `ENFORCES_TIMEOUTS`
     fingerprint: bytes = b""  # a hash of the request body, if the request had an Idempotency-Key
     keep_until_ms: int = 0  # the job is not purged before this time, whatever the queue's retention
     # Copies from the spec, so that a claim, a retry and an expiry need not read the job row.
@@ -105,6 +110,15 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     change: int = 0  # the `dedup_id` of the last `UpdateJob`, `RunNow`, `Redrive` or `ClearTasks`
     callback: bool = False  # the spec has an HTTP target, which the cluster calls
     stored_bytes: int = 0  # the size of spec, payload and logs, plus result and error once finished
+
+    @property
+    def worker_name(self) -> str:
+        """The name of the worker of the current or last attempt, or an empty string."""
+        return self.worker.removeprefix(ENFORCES_TIMEOUTS)
+
+    @property
+    def worker_enforces_timeout(self) -> bool:
+        return self.worker.startswith(ENFORCES_TIMEOUTS)
 
     @property
     def job_key(self) -> str:

@@ -87,9 +87,9 @@ class WorkerRegistry:
         # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
         async for lease in paced(self._leases.all(), tenant):
             job = lease.state
-            if job.tenant == tenant and job.worker > after and not job.callback and covers(queues, job.queue):
+            if job.tenant == tenant and job.worker_name > after and not job.callback and covers(queues, job.queue):
                 at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
-                _add(workers, job.worker, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
+                _add(workers, job.worker_name, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
         return [workers[name] for name in sorted(workers)[:limit]]
 
 

@@ -39,12 +39,13 @@ def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attem
         for attempt, row in zip(rendered, ends, strict=True):
             attempt.http_status = _http_status(record.result if row.outcome == Outcome.SUCCEEDED else row.error)
     if state.status in LEASED:
-        rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
+        rendered.append(_attempt(state.attempt, state.worker_name, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
     elif state.status == Status.SUCCEEDED and state.attempt and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
         if ends and ends[-1].fencing == state.fencing:  # the attempt expired, and its success was reported afterwards
             rendered.pop()
         ended_ms = state.finished_at_ms
-        rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, ended_ms, state.lease_expires_at_ms, Outcome.SUCCEEDED))
+        expires_at_ms = state.lease_expires_at_ms
+        rendered.append(_attempt(state.attempt, state.worker_name, state.started_at_ms, ended_ms, expires_at_ms, Outcome.SUCCEEDED))
         if state.callback:
             rendered[-1].http_status = _http_status(record.result)
     return Attempts(attempts=rendered)
@@ -162,7 +163,7 @@ class _StatusHistoryBuilder:
 
     def _claim(self, index: int) -> None:
         state = self._record.state
-        started_ms, worker, attempt = state.started_at_ms, state.worker, state.attempt
+        started_ms, worker, attempt = state.started_at_ms, state.worker_name, state.attempt
         for row in self._rows[index:]:
             if row.outcome != Outcome.NONE:
                 started_ms, worker, attempt = row.started_at_ms, row.worker, row.attempt
@@ -182,7 +183,7 @@ class _StatusHistoryBuilder:
             self._lead_to(Status.RUNNING, len(self._rows))
             if now is Status.SUCCEEDED:
                 self._attempt = state.attempt
-                self._move(state.finished_at_ms, self._seen, Status.SUCCEEDED, actor=state.worker, detail="succeeded")
+                self._move(state.finished_at_ms, self._seen, Status.SUCCEEDED, actor=state.worker_name, detail="succeeded")
 
     def _move(self, at_ms: int, before: Status | None, after: Status, *, actor: str = "", detail: str = "", counts: bool = True) -> None:
         self._version += counts

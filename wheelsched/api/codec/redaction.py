@@ -106,8 +106,8 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
             rendered.error_summary = error_summary(record.error)
         elif (reason := retry_summary(record.result)) is not None:
             rendered.retry_reason = reason
-    if view == "preview" and record.state.status in LEASED and record.state.worker:
-        rendered.worker = record.state.worker
+    if view == "preview" and record.state.status in LEASED and record.state.worker_name:
+        rendered.worker = record.state.worker_name
     if hides_inherited_payload(node, request, record):
         rendered.payload = rendered.payload_ref = UNSET
     elif view == "preview" and not is_hidden and record.payload not in (b"", b"null"):

@@ -15,12 +15,12 @@ from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueueSlot, R
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unauthenticated
-from wheelsched.core.limits import CLAIM_ID_HEADER, CLAIM_ID_PATTERN, REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
+from wheelsched.core.limits import CLAIM_ID_HEADER, CLAIM_ID_PATTERN, ENFORCES_TIMEOUTS_HEADER, REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import AbandonedClaim, ClaimAbandonment, ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.model.commands import AppendLog
-from wheelsched.model.rows import ClaimedJob
+from wheelsched.model.rows import ENFORCES_TIMEOUTS, ClaimedJob
 from wheelsched.node import Node
 from wheelsched.services.attempts import End
 from wheelsched.services.claim_receipts import abandon_everywhere
@@ -62,6 +62,8 @@ async def _claim(
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
         node.workers.note_claim(tenant, worker, queues, _slots_of(request))
+    if _enforces_timeouts(request) and node.upgrade.format >= 8:
+        worker = ENFORCES_TIMEOUTS + worker
     if logs:
         await attempts.store_logs(node, tenant, ends, logs)
     lease_ms, wait_ms, completions = ms_of(model.lease_s, None), ms_of(model.wait_s, 0), None if model.completions is UNSET else ends
@@ -110,6 +112,14 @@ def _claim_id_of(request: Request) -> str:
     if claim_id is not None and not _CLAIM_ID.fullmatch(claim_id):
         raise InvalidRequest(f"the header {CLAIM_ID_HEADER} must be a random text of 16 to 64 letters, digits, hyphens or underscores")
     return claim_id or ""
+
+
+def _enforces_timeouts(request: Request) -> bool:
+    """Return whether the worker says that it stops its handlers at their timeouts."""
+    text = request.headers.get(ENFORCES_TIMEOUTS_HEADER, "false")
+    if text not in ("true", "false"):
+        raise InvalidRequest(f"the header {ENFORCES_TIMEOUTS_HEADER} must be true or false")
+    return text == "true"
 
 
 def _slots_of(request: Request) -> int:

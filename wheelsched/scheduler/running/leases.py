@@ -16,6 +16,7 @@ import msgspec
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
+from wheelsched.core.timeouts import overtime_ms
 from wheelsched.model.commands import ExpireAttempt
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
@@ -68,6 +69,11 @@ class Lease(msgspec.Struct, gc=False):
 
     def ends_at_ms(self) -> int:
         return min(self.deadline_ms, self.timeout_at_ms)
+
+
+def _time_limit_ms(state: JobState) -> int:
+    """Return how long an attempt may last. If its worker enforces the timeout, this is only a backstop."""
+    return state.timeout_ms + overtime_ms(state.timeout_ms) if state.worker_enforces_timeout else state.timeout_ms
 
 
 class LeaseTracker:
@@ -135,7 +141,7 @@ class LeaseTracker:
         if known is not None and known.fencing == state.fencing:
             known.cancel_requested = state.status == Status.CANCEL_REQUESTED
             known.lease_ms = state.lease_ms
-            longer_ms, known.state = state.timeout_ms - known.state.timeout_ms, state
+            longer_ms, known.state = _time_limit_ms(state) - _time_limit_ms(known.state), state
             known.timeout_at_ms += longer_ms
             if longer_ms < 0 and not known.ending:
                 self._push(known)
@@ -151,7 +157,7 @@ class LeaseTracker:
             state.lease_ms,
             state.lease_ms,
             now_ms + state.lease_ms + self._call_lease_ms * (state.callback and is_claim),
-            now_ms + max(state.timeout_ms + self._call_timeout_ms * state.callback - started_ago_ms, 0),
+            now_ms + max(_time_limit_ms(state) + self._call_timeout_ms * state.callback - started_ago_ms, 0),
             state.status == Status.CANCEL_REQUESTED,
             state,
             schedule=schedule,
@@ -169,13 +175,13 @@ class LeaseTracker:
         now_ms, leases, heap, push = self._clock.mono_ms(), self._leases, self._heap, heapq.heappush
         first = heap[0] if heap else None
         lease_ms = timeout_ms = deadline_ms = timeout_at_ms = check_at_ms = -1
-        is_callback = False
+        is_callback, worker = False, ""
         for state in states:
             # The jobs of a claim mostly have the same deadlines.
-            if state.lease_ms != lease_ms or state.timeout_ms != timeout_ms or state.callback is not is_callback:
-                lease_ms, timeout_ms, is_callback = state.lease_ms, state.timeout_ms, state.callback
+            if state.lease_ms != lease_ms or state.timeout_ms != timeout_ms or state.callback is not is_callback or state.worker != worker:
+                lease_ms, timeout_ms, is_callback, worker = state.lease_ms, state.timeout_ms, state.callback, state.worker
                 deadline_ms = now_ms + lease_ms + self._call_lease_ms * is_callback
-                timeout_at_ms = now_ms + timeout_ms + self._call_timeout_ms * is_callback
+                timeout_at_ms = now_ms + _time_limit_ms(state) + self._call_timeout_ms * is_callback
                 check_at_ms = min(deadline_ms, timeout_at_ms)
             job_id, fencing = state.job_id, state.fencing
             leases[job_id] = Lease(

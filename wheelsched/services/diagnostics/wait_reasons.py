@@ -150,7 +150,7 @@ class WaitExplainer:
         until = format_instant(self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms())
         is_unsent = self._dispatcher.callbacks.is_waiting_for_token(state.job_id, state.fencing)
         activity = "waiting for an OAuth token" if is_unsent else "running"
-        return f"attempt {state.attempt} is {activity} on {state.worker or 'an unnamed worker'}, with a lease until {until}"
+        return f"attempt {state.attempt} is {activity} on {state.worker_name or 'an unnamed worker'}, with a lease until {until}"
 
     def _timing_reasons(self, state: JobState, status: Status) -> Iterator[_Reason]:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))

@@ -110,11 +110,11 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
     assert state is not None
     if record is None:
         before, detail = _PLAIN[event.type]
-        after, attempt, actor, worker = state.status, state.attempt, state.worker, state.worker
+        after, attempt, actor, worker = state.status, state.attempt, state.worker_name, state.worker_name
     else:
         before, detail = _STATUS_NAMES[record.before], record.detail_shown
         after, attempt, actor = record.after, record.attempt, record.actor_shown
-        worker = state.worker if after == Status.CANCEL_REQUESTED else record.worker
+        worker = state.worker_name if after == Status.CANCEL_REQUESTED else record.worker
     data = JobEventData(
         job_id=format_job_id(state.job_id),
         queue=state.queue,
