@@ -108,7 +108,7 @@ def members(cls: Any) -> Iterator[tuple[str, Any]]:
 
 
 def is_plain_exception(value: Any) -> bool:
-    return inspect.isclass(value) and issubclass(value, Exception) and not inspect.isfunction(value.__init__)
+    return inspect.isclass(value) and issubclass(value, BaseException) and not inspect.isfunction(value.__init__)
 
 
 def parameters(function: Any) -> list[inspect.Parameter]:

@@ -17,6 +17,7 @@ from sdk.conformance.trial import Timing, Trial
 from wheelsched.client.lost_results import RESULT_REFUSED
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import JobFinished, StaleLease
+from wheelsched.core.limits import ENFORCES_TIMEOUTS_HEADER
 
 Play = Callable[[Trial], Awaitable[None]]
 
@@ -186,10 +187,17 @@ async def slow_stop(trial: Trial) -> None:
     await trial.connect()
     await trial.start_worker(grace_s=300)
     cancelled, draining = await trial.start_held_job(rule, on_stop="ignore"), await trial.start_held_job(rule)
+    enforces_timeouts = trial.proxy.find("claim")[0].headers.get(ENFORCES_TIMEOUTS_HEADER) == "true"
+    overdue = await trial.start_held_job(rule, on_stop="ignore", timeout_s=trial.timing.lease_s / 2) if enforces_timeouts else None
     with lease_required():
         await trial.client.jobs.cancel(cancelled.job_id)
     await trial.wait_heartbeat(rule, cancelled, "a heartbeat after a cancellation", lambda call: call.reply.get("cancel_requested"))
     await trial.wait_whole_lease(Rule.SEND_HEARTBEATS, draining, "a job to outlast its lease")
+    if overdue is not None:
+        outcome = await trial.first_outcome(overdue.job_id)
+        problem = f"the handler of a job that has timed out is still running, but its attempt ended as {outcome}"
+        require(outcome == "running" or bool(overdue.hold.stopped), rule, problem)
+        overdue.hold.finish.set()
     if not cancelled.hold.stopped:  # The program may not know `on_stop`, or its worker may kill handlers.
         outcome = await trial.first_outcome(cancelled.job_id)
         require(outcome == "running", rule, f"the handler of a cancelled job is still running, but its attempt ended as {outcome}")
@@ -269,9 +277,9 @@ async def repeated_signal(trial: Trial) -> None:
 async def release(trial: Trial) -> None:
     rule = Rule.RELEASE_ON_SHUTDOWN
     await trial.connect()
-    await trial.start_worker(slots=3, grace_s=1)
+    await trial.start_worker(slots=4, grace_s=1)
     job = await trial.start_held_job(rule)
-    reacting = {reaction: await trial.start_held_job(rule, on_stop=reaction) for reaction in ("swallow", "wrap")}
+    reacting = {reaction: await trial.start_held_job(rule, on_stop=reaction) for reaction in ("swallow", "wrap", "retry")}
     trial.send_sigterm()
     await trial.wait_exit(rule)
     outcome = await trial.first_outcome(job.job_id)

@@ -17,7 +17,6 @@ from tests.harness.releases import ROOT
 # docs/contributing/correctness.md explains each, and the manual shows the safe way.
 LIMITS = {
     "skipped: rollback",
-    "skipped: swallowed soft timeout",
     "repeated: closed client",
     "repeated: anyio group",
     "repeated: nested group",

@@ -182,8 +182,6 @@ class Player:
                 await self.play(block)
             except Exception as error:
                 self.tolerate(block, error)
-                if BaseExceptionGroup("", [error]).subgroup(SoftTimeout):
-                    self.case.note_dropped([block], "swallowed soft timeout")
 
     async def tolerant_gather(self, _, blocks):
         tasks = [asyncio.create_task(self.play(block)) for block in blocks]
@@ -259,9 +257,9 @@ class Player:
 def catching_soft_timeout(case):
     try:
         yield
-    except (SoftTimeout, ExceptionGroup) as error:
+    except (SoftTimeout, BaseExceptionGroup) as error:
         # A hook's task group wraps whatever the handler raises.
-        errors = error.exceptions if case.hook and isinstance(error, ExceptionGroup) else [error]
+        errors = error.exceptions if case.hook and isinstance(error, BaseExceptionGroup) else [error]
         if case.event != "caught soft timeout" or not all(isinstance(each, SoftTimeout) for each in errors):
             raise
         case.given_up |= steps_in(case.program)

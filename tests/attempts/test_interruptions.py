@@ -1,4 +1,4 @@
-"""An interruption reaches the handler itself, spares the running steps, and causes a warning if it may have lost work."""
+"""An interruption reaches the handler itself, and spares the running steps."""
 
 import asyncio
 import threading
@@ -116,26 +116,39 @@ async def test_a_pool_of_long_steps_does_not_keep_delaying_the_soft_timeout():
 
 
 @in_virtual_time
-async def test_a_loop_that_swallows_its_soft_timeout_gets_a_warning(logged):
+async def test_a_loop_that_catches_each_error_does_not_swallow_its_soft_timeout():
     @App().task("q", soft_timeout_s=1, timeout_s=60)
     async def handle(job):
         for name in "abc":
             with suppress(Exception):
                 await job.step(name, lambda: asyncio.sleep(2))
 
-    assert (list((await perform(handle)).job.checkpoint["steps"]), logged()) == (["a", "c"], ["succeeded_without_step"])
+    end = await perform(handle)
+    assert (list(end.job.checkpoint["steps"]), type(end.exception)) == (["a"], SoftTimeout)
 
 
-async def test_a_step_and_a_handler_that_swallow_a_stop_get_warnings(logged):
+async def test_a_step_that_catches_each_error_does_not_swallow_a_stop():
     def handle(job):
         def work():
             job._signs.cancel_requested = True
-            with suppress(Stopped):
+            with suppress(Exception):
                 job.raise_if_stopped()
 
         job.step_blocking("work", work)
 
-    assert ((await perform(handle)).outcome, logged()) == ("succeeded", ["returned_after_stop"] * 2)
+    end = await perform(handle)
+    assert (end.outcome, type(end.exception), end.job.checkpoint) == ("cancelled", Stopped, None)
+
+
+@pytest.mark.parametrize(
+    ("look", "outcome"), [("job_id", "succeeded"), *((name, "retryable_failure") for name in ("should_stop", "timed_out", "remaining_s"))]
+)
+async def test_a_late_success_counts_unless_the_handler_has_learnt_of_its_timeout(look, outcome):
+    def handle(job):
+        job._signs.deadline_ms = 0
+        getattr(job, look)
+
+    assert (await perform(handle, timeout_s=60)).outcome == outcome
 
 
 @in_virtual_time

@@ -229,9 +229,9 @@ async def test_a_save_outlasts_an_outage_but_not_an_old_data_format(monkeypatch,
         assert [end.status for end in await node.work_off(app)] == [status]
 
 
-@pytest.mark.parametrize(("of_job", "of_task", "status"), [(1, None, "RETRYING"), (None, 1, "RETRYING")])
+@pytest.mark.parametrize(("of_job", "of_task", "status"), [(1, None, "SUCCEEDED"), (None, 1, "SUCCEEDED")])
 @pytest.mark.slow
-def test_the_test_node_rejects_a_return_after_the_jobs_timeout_as_a_real_node_does(of_job, of_task, status):
+def test_the_test_node_accepts_a_late_success_as_a_real_node_does(of_job, of_task, status):
     app = App()
     app.task("q", timeout_s=of_task)(lambda job: time.sleep(job.remaining_s + 0.01))
     with SyncTestNode() as node:

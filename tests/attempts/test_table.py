@@ -100,7 +100,7 @@ class Trial:
             payload = {"task": "tests.attempts.tasks.play", "args": [payload], "kwargs": {}}
         if self.runtime == "exec":
             payload = f"{ending} {reaction} {path}"
-        queue, timeout_s = self.queue_of(ending), 3 if ending == "timeout" else 600
+        queue, timeout_s = self.queue_of(ending), 3 if ending in ("timeout", *handlers.UNREACHED) else 600
         return (await self.node.client.jobs.create(queue, payload, retry=RETRY, timeout_s=timeout_s)).job_id, path
 
     async def play(self, ending):
@@ -113,12 +113,16 @@ class Trial:
         async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as working:
             if self.runtime == "test-node":
                 for index in range(len(jobs)):
-                    working.create_task(self.node.work_off(handlers.thread if index % 3 else handlers.coroutine))
+                    is_thread = index % 3 or ending in handlers.UNREACHED
+                    working.create_task(self.node.work_off(handlers.thread if is_thread else handlers.coroutine))
             elif self.worker is None or self.has_exited():
                 self.start_worker()
             if ending in ("cancel", "lost-lease", *SIGNALS):
                 await self.wait(lambda: all(path.exists() for _, path, _ in jobs))
                 await self.interrupt(ending, [job_id for job_id, _, _ in jobs])
+            if ending in handlers.UNREACHED:
+                await self.wait(lambda: all(path.exists() for _, path, _ in jobs))
+                await self.outlast(ending, [path for _, path, _ in jobs])
             for job_id, _, _ in jobs:
                 while not self.has_exited() and await self.is_unfinished(job_id):  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
@@ -153,6 +157,14 @@ class Trial:
             send(self.worker.pid, number)
             await self.wait(self.has_exited)
 
+    async def outlast(self, ending, paths):
+        """Move the node's clock past the timeout or the overtime. The latter is longer than a lease, too."""
+        if ending == "overtime":
+            await self.node.client.queues.pause(ending)
+        await self.node.advance(s=65 if ending == "overtime" else 5)
+        for path in paths:
+            Path(f"{path}.go").touch()
+
     async def check(self):
         """Compare the jobs with the table. Call this when no worker runs, so that a late report would have arrived."""
         while self.played:
@@ -165,7 +177,7 @@ class Trial:
                 self.problems.append(f"{path.name}: expected {expected}, but got {seen}")
             if self.runtime == "django":
                 said = file.read_text() if (file := path.with_suffix(".signal")).exists() else None
-                if said != (None if job.queue == "lost-lease" else DJANGO_SIGNALS.get(job.status)):
+                if said != (None if job.queue in ("lost-lease", "overtime") else DJANGO_SIGNALS.get(job.status)):
                     self.problems.append(f"{path.name}: the job is {job.status}, but task_finished said {said}")
             if job.status == "QUEUED":
                 await self.node.client.jobs.cancel(job_id)
@@ -175,8 +187,8 @@ async def problems_in(runtime, folder):
     async with open_test_node(serve=True) as node:
         trial = Trial(runtime, node, folder)
         try:
-            # Losing a lease moves the clock. It comes first, so that no other row's retry becomes due.
-            for ending in sorted(TABLE["endings"], key=lambda ending: ending != "lost-lease"):
+            # The rows that move the clock come first, so that no other row's retry becomes due.
+            for ending in dict.fromkeys(["lost-lease", *handlers.UNREACHED, *TABLE["endings"]]):
                 await trial.play(ending)
             await trial.check()
         finally:

@@ -48,7 +48,14 @@ from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.blob_refs import MEDIA_TYPE_LENGTH_MAX, OCTETS, is_media_type
 from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, StaleLease, Unavailable, WheelschedError
-from wheelsched.core.limits import BLOB_BYTES_MAX, CLAIM_ID_HEADER, CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, WORKER_SLOTS_HEADER
+from wheelsched.core.limits import (
+    BLOB_BYTES_MAX,
+    CLAIM_ID_HEADER,
+    CLAIM_JOBS_MAX,
+    ENFORCES_TIMEOUTS_HEADER,
+    PAYLOAD_BYTES_DEFAULT,
+    WORKER_SLOTS_HEADER,
+)
 from wheelsched.core.masking import hides_frames
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName, ReleaseReason
 
@@ -372,6 +379,7 @@ class AsyncClient:
         worker: str | None = None,
         fetch_blobs: bool = True,
         slots: int | None = None,
+        enforces_timeouts: bool = False,
     ) -> tuple[ClaimedJob, ...]:
         """Lease jobs that are due and return them, or an empty tuple if there are none.
 
@@ -389,8 +397,9 @@ class AsyncClient:
             worker: The worker's name in job histories.
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
             slots: The most jobs that the named worker runs at once, which the list of workers shows.
+            enforces_timeouts: You stop handlers at their timeouts, so the node lets you keep the lease of one that runs on.
         """
-        answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker))
+        answer = await self._claim(queues, jobs_max, wait_s, slots, enforces_timeouts, given(lease_s=lease_s, worker=worker))
         return await self._claimed(decoded(answer, _Claimed).jobs, fetch_blobs)
 
     async def complete_and_claim(
@@ -404,6 +413,7 @@ class AsyncClient:
         worker: str | None = None,
         fetch_blobs: bool = True,
         slots: int | None = None,
+        enforces_timeouts: bool = False,
     ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
         """Report finished attempts and claim new jobs in one request. Return the results of `complete_many` and `claim` as a pair.
 
@@ -418,22 +428,40 @@ class AsyncClient:
             worker: The worker's name in job histories.
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
             slots: The most jobs that the named worker runs at once, which the list of workers shows.
+            enforces_timeouts: You stop handlers at their timeouts, so the node lets you keep the lease of one that runs on.
         """
         ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions, self._calls.codec)))
         if len(ends) > PAYLOAD_BYTES_DEFAULT and any(_needs_upload(_sealed(each, self._calls.codec).body()) for each in completions):
             results = await self.complete_many(completions)
             return results, await self.claim(
-                queues, jobs_max=jobs_max, lease_s=lease_s, wait_s=wait_s, worker=worker, fetch_blobs=fetch_blobs, slots=slots
+                queues,
+                jobs_max=jobs_max,
+                lease_s=lease_s,
+                wait_s=wait_s,
+                worker=worker,
+                fetch_blobs=fetch_blobs,
+                slots=slots,
+                enforces_timeouts=enforces_timeouts,
             )
-        answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
+        answer = await self._claim(
+            queues, jobs_max, wait_s, slots, enforces_timeouts, given(lease_s=lease_s, worker=worker, completions=ends)
+        )
         claimed = decoded(answer, _EndedAndClaimed)
         results, jobs = tuple(values_of(claimed.results, len(completions))), await self._claimed(claimed.jobs, fetch_blobs)
         if not jobs and slots is None and claimed.is_loading:
-            jobs = await self.claim(queues, jobs_max=jobs_max, lease_s=lease_s, worker=worker, fetch_blobs=fetch_blobs)
+            jobs = await self.claim(
+                queues, jobs_max=jobs_max, lease_s=lease_s, worker=worker, fetch_blobs=fetch_blobs, enforces_timeouts=enforces_timeouts
+            )
         return results, jobs
 
     async def _claim(
-        self, queues: str | Sequence[str], jobs_max: int, wait_s: Seconds, slots: int | None, members: dict[str, Any]
+        self,
+        queues: str | Sequence[str],
+        jobs_max: int,
+        wait_s: Seconds,
+        slots: int | None,
+        enforces_timeouts: bool,
+        members: dict[str, Any],
     ) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
             raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim again to get more")
@@ -447,6 +475,8 @@ class AsyncClient:
         headers = {CLAIM_ID_HEADER: (claim_id := transport.open_claims.add())}
         if slots is not None:
             headers[WORKER_SLOTS_HEADER] = str(slots)
+        if enforces_timeouts:
+            headers[ENFORCES_TIMEOUTS_HEADER] = "true"
         try:
             answer = await self._calls.transport.call(
                 "POST", path, body=encode_object(body), headers=headers, repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True

@@ -278,7 +278,7 @@ async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int 
         await sync_settings(client, app.tasks.values())
         await sync_schedules(client, app.tasks.values(), SchedulePolicy(), prune=False)
     ended: list[Ended] = []
-    while jobs := await client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test"):
+    while jobs := await client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test", enforces_timeouts=True):
         assert done + len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs ran without the clock moving, and another is due: {jobs[0]}"
         ended.append(await _work_on(client, app, jobs[0]))
     return ended

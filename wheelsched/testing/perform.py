@@ -17,8 +17,7 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
-from wheelsched.worker.attempt import hazards
-from wheelsched.worker.attempt.ending import ending_of, predict_outcome
+from wheelsched.worker.attempt.ending import choose_outcome, ending_of
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import LocalLink
@@ -172,10 +171,8 @@ async def run_attempt(
         starter.close()
     ending = ending_of(job, running.future)
     # After a lost lease a worker reports nothing, but `Ended` needs an outcome.
-    end = predict_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
+    end = choose_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
     assert isinstance(end, Completion), "only a shutdown releases a job"
-    if end.outcome == "succeeded":
-        hazards.check_success(job, signs.steps)
     end = task._retry.apply(end, claimed)
     return Ended(
         job=job,

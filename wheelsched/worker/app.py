@@ -12,7 +12,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -167,6 +167,9 @@ class App(LoadableApp):
             self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec, enqueue_timeout_s
         )
         self._runner: Runner | None = None
+        self._is_stop_requested = False
+        # Between runs, a call of `stop` is meant for the last one, and must not end the next.
+        self._has_run_ended = False
         self._signalled = False
         self._first_signal = (0, 0.0)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -427,14 +430,18 @@ class App(LoadableApp):
         return WorkerStatistics() if self._runner is None else self._runner.statistics()
 
     def stop(self) -> None:
-        """Start a graceful shutdown, as SIGTERM does. It is safe to call from any thread, and does nothing if the worker is not running."""
-        if self._runner is not None:
-            self._runner.stop()
+        """Start a graceful shutdown, as SIGTERM does. It is safe to call from any thread, and before the worker has started.
 
-    async def serve(
+        Once a run has ended, this does nothing until `serve` or `run` is called again.
+        """
+        self._is_stop_requested = not self._has_run_ended
+        if (runner := self._runner) is not None:
+            runner.stop()
+
+    def serve(
         self, *, url: str | None = None, concurrency: int | None = None, name: str | None = None, **access: Unpack[AccessOptions]
-    ) -> None:
-        """Run the worker on the current event loop until `stop` is called, then let running handlers finish.
+    ) -> Coroutine[Any, Any, None]:
+        """Run the worker on the current event loop until `stop` is called, then let running handlers finish. Await the result.
 
         This installs no signal handlers. If it is cancelled, running jobs are retried when their leases expire. Raises
         `RestartNeeded` when the worker has reached `max_jobs`, `max_memory_mb` or `max_abandoned`.
@@ -447,6 +454,14 @@ class App(LoadableApp):
         mask_token(access)
         url = url and masked_url(url)
         check_access_names(App.serve, access)
+        self._expect_run()
+        return self._serve(url, concurrency, name, access)
+
+    def _expect_run(self) -> None:
+        if self._has_run_ended:
+            self._is_stop_requested = self._has_run_ended = False
+
+    async def _serve(self, url: str | None, concurrency: int | None, name: str | None, access: AccessOptions) -> None:
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         for task in members_of(self._tasks.values()):
@@ -468,9 +483,12 @@ class App(LoadableApp):
         tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
         self._loop = asyncio.get_running_loop()  # the liveness probe watches it
         self._runner = Runner(settings, tasks, self._hooks, self._on_dead)
+        if self._is_stop_requested:
+            self._runner.stop()
         try:
             await self._runner.run()
         finally:
+            self._has_run_ended = True
             if self._runner.unreleased and not self._signalled:
                 handover.release_after_exit(self._runner.handover())
 
@@ -492,6 +510,7 @@ class App(LoadableApp):
         check_access_names(App.run, access)
         if _is_loop_running():
             raise RuntimeError("App.run cannot be called from a running event loop; await App.serve instead")
+        self._expect_run()
         use_utf8_output()
         # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
         # so would the worker itself, which has to look up the node's address now and then.
@@ -519,12 +538,17 @@ class App(LoadableApp):
         """Clean up after `run`. If the process is meant to end or restart and Python cannot do that, this does not return."""
         if (runner := self._runner) is None:
             return
-        if self._restart_command is not None or self._signalled or status == system.EX_TEMPFAIL:
+        is_exiting = self._restart_command is not None or self._signalled or status == system.EX_TEMPFAIL
+        # A handler that still runs would take the end of its program for a failure. The handover ends its thread first.
+        has_abandoned = runner.leftovers.has_abandoned()
+        if is_exiting and not has_abandoned:
             runner.leftovers.terminate_programs()
         is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
         restart = self._restart_command if status == system.EX_TEMPFAIL and not self._signalled else None
         if restart or (not is_clean and (self._signalled or status == system.EX_TEMPFAIL)):
             handover.replace_process(runner.handover(), status=status, restart=restart, is_stopping=lambda: self._signalled)
+        if is_exiting and has_abandoned:
+            runner.leftovers.terminate_programs()
 
     @contextmanager
     def _signals(self) -> Iterator[None]:

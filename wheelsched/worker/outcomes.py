@@ -89,12 +89,18 @@ def _checked_s(after_s: Seconds) -> float:
     return float(after_s)
 
 
-class Stopped(Exception):
-    """Raised by `Job.raise_if_stopped`. Let it propagate, and the worker reports the cancellation, timeout or shutdown that caused it."""
+class Stopped(BaseException):
+    """Raised by `Job.raise_if_stopped`. Let it propagate, and the worker reports the cancellation, timeout or shutdown that caused it.
+
+    Like `asyncio.CancelledError`, it is not caught by `except Exception`.
+    """
 
 
-class SoftTimeout(Exception):
-    """Raised in a handler that has reached its task's `soft_timeout_s`. Catch it to clean up. If it propagates, the attempt fails."""
+class SoftTimeout(BaseException):
+    """Raised in a handler that has reached its task's `soft_timeout_s`. If it propagates, the attempt fails.
+
+    Catch it by name to clean up, because `except Exception` does not.
+    """
 
     def __init__(self, message: str = "the handler has reached its soft_timeout_s") -> None:
         super().__init__(message)
@@ -165,12 +171,13 @@ def not_run(completion: Completion, step: str) -> Completion:
 def _made_fatal(completion: Completion, kind: str, reason: str) -> Completion:
     cause = (completion.error.get("message") or completion.error.get("type")) if isinstance(completion.error, Mapping) else completion.error
     message = f"{cause or 'the handler was stopped'}. {reason} the job runs again only if it is redriven"
-    return Completion(completion.token, "fatal_failure", error={"type": kind, "message": message})
+    code = {"code": "timed_out"} if isinstance(completion.error, Mapping) and completion.error.get("type") == "TimedOut" else {}
+    return Completion(completion.token, "fatal_failure", error={"type": kind, **code, "message": message})
 
 
 def timed_out(timeout_s: float | None) -> dict[str, str]:
     """Return the error of an attempt that has exceeded its timeout."""
-    return {"type": "TimedOut", "message": f"the handler was stopped after its timeout_s of {timeout_s:g}"}
+    return {"type": "TimedOut", "code": "timed_out", "message": f"the handler was stopped after its timeout_s of {timeout_s:g}"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import aiohttp
 
-from wheelsched.worker import App, Fatal, Job, Stopped
+from wheelsched.worker import App, Fatal, Job, Retry, Stopped
 
 app = App(
     slots=int(os.environ["CONFORMANCE_SLOTS"]),
@@ -65,6 +65,8 @@ async def hold(job: Job, url: str, on_stop: str | None) -> None:
                     await job.step("next", lambda: asyncio.sleep(0))
             case "wrap":
                 raise RuntimeError("the request failed") from None
+            case "retry":
+                raise Retry(after_s=60) from None
             case _:
                 raise
 

@@ -9,6 +9,7 @@ import { Queues } from "./queues.js";
 import { Schedules } from "./schedules.js";
 import { Tasks } from "./tasks.js";
 import { bodyOf, type CallOptions, type ClientOptions, Transport } from "./transport.js";
+import { notAwaitable } from "./worker/handler-calls.js";
 
 export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" | "signal"> {
   /** The JSON body, with fields in camel case. */
@@ -73,14 +74,14 @@ export class Client<Payloads = AnyPayloads> {
   }
 
   /**
-   * Waits for the creates that are under way, and closes the connections. The client cannot be used afterwards.
+   * Closes the workers that use this client, waits for them and for the creates that are under way, and closes the connections.
    *
-   * This also closes the workers that use this client, but does not wait for them. The connections stay open until they have finished.
+   * The client cannot be used afterwards. In a handler, write `void client.close()`, because awaiting it throws.
    */
-  async close(): Promise<void> {
-    const hasWorkers = transportOf(this).workers.size > 0;
+  close(): Promise<void> {
+    const isInHandler = [...transportOf(this).workers].some((worker) => worker.isCaller());
     const closing = this.#closeAfterWorkers();
-    await (hasWorkers ? Promise.allSettled(this.#creating) : closing);
+    return isInHandler ? notAwaitable(closing, "client.close()") : closing;
   }
 
   async #closeAfterWorkers(): Promise<void> {

@@ -90,6 +90,8 @@ export interface ItemResult {
 /** A running worker, which needs its client until it has reported its outcomes. */
 export interface RunningWorker {
   close(): Promise<void>;
+  /** Returns whether one of its handlers is the caller. */
+  isCaller(): boolean;
 }
 
 export class Transport {

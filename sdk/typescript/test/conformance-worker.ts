@@ -1,13 +1,13 @@
 /** The worker that `sdk/conformance` tests: `make conformance WORKER="node sdk/typescript/build/conformance-worker.js"`. */
 
-import { Client, FatalError, type Handler, Worker } from "wheelsched";
+import { Client, FatalError, type Handler, RetryError, Worker } from "wheelsched";
 
 type Action =
   | { action: "echo"; value: unknown }
   | { action: "fail"; message: string; times: number; crash?: boolean }
   | { action: "fatal"; message: string }
   | { action: "large"; length: number; unencodable?: boolean }
-  | { action: "hold"; url: string; acknowledge?: boolean; on_stop?: "ignore" | "swallow" | "wrap" }
+  | { action: "hold"; url: string; acknowledge?: boolean; on_stop?: "ignore" | "swallow" | "wrap" | "retry" }
   | { action: "count"; to: number; reset?: boolean }
   | { action: "log"; lines: number; length: number };
 
@@ -42,6 +42,7 @@ const handle: Handler<Action> = async (job, signal) => {
         await (await fetch(payload.url, payload.on_stop === "ignore" ? {} : { signal })).arrayBuffer();
       } catch (error) {
         if (payload.on_stop === "wrap") throw new Error("the request failed");
+        if (payload.on_stop === "retry") throw new RetryError("the request failed", { afterS: 60 });
         if (payload.on_stop !== "swallow") throw error;
         await job.step("next", () => null).catch(() => {});
       }

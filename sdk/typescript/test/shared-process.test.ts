@@ -39,7 +39,7 @@ function loadAnotherCopy(): typeof sdk {
 }
 
 const CLOSES: Record<string, (client: sdk.Client, worker: sdk.Worker) => Promise<unknown>> = {
-  "only the client": (client, worker) => client.close().then(() => worker.run()),
+  "only the client": (client) => client.close(),
   "the client and then the worker": (client, worker) => client.close().then(() => worker.close()),
   "the worker and then the client": (client, worker) => worker.close().then(() => client.close()),
   "both at once": (client, worker) => Promise.all([client.close(), worker.close(), client.close()]),
@@ -65,21 +65,6 @@ for (const [order, close] of Object.entries(CLOSES)) {
   });
 }
 
-test("closing the client does not wait for a handler", TIMEOUT, async (t) => {
-  const { client, outcomes } = await nodeWithJobs(t, 1);
-  const handler = new EventEmitter();
-  const q = async () => {
-    handler.emit("started");
-    await once(handler, "finish");
-  };
-  const running = new sdk.Worker(client, { q }, OPTIONS).run();
-  await once(handler, "started");
-  await client.close();
-  handler.emit("finish");
-  await running;
-  assert.equal(outcomes[0]?.outcome, "succeeded");
-});
-
 test("a process that outlives a worker which only its client has closed is told", TIMEOUT, async (t) => {
   t.mock.timers.enable({ apis: ["setTimeout"] });
   const logged = t.mock.method(console, "error", () => {});
@@ -87,8 +72,7 @@ test("a process that outlives a worker which only its client has closed is told"
     const { client } = await nodeWithJobs(t, 0);
     const worker = new sdk.Worker(client, { q() {} }, OPTIONS);
     const running = worker.run();
-    await client.close();
-    await (closesWorker ? worker.close() : running);
+    await Promise.all([client.close(), closesWorker ? worker.close() : running]);
     t.mock.timers.tick(5_000);
     const lines = logged.mock.calls.filter((call) => String(call.arguments[1]).startsWith("client.close() has stopped the worker"));
     assert.equal(lines.length, closesWorker ? 0 : 1);
@@ -117,21 +101,26 @@ test("options may be instances with getters and their own JSON form", async (t) 
   await new sdk.Client(settings).close();
 });
 
-test("handlers that await the client's close still succeed, and the worker ends", TIMEOUT, async (t) => {
-  const { client, outcomes } = await nodeWithJobs(t, 2);
-  const q = async () => {
-    await client.jobs.create("before", 1);
-    await client.close();
-    return (await client.jobs.create("after", 1)).jobId;
-  };
-  const idle = new sdk.Worker(client, { q }, OPTIONS);
-  await Promise.all([new sdk.Worker(client, { q }, OPTIONS).run(), idle.run()]);
-  assert.deepEqual(
-    outcomes.map(({ result }) => result),
-    ["created", "created"],
-  );
-  await client.close();
-  await assert.rejects(client.jobs.create("q", 1), /the client is closed/);
+test("a handler can close its client or worker, but cannot await that", TIMEOUT, async (t) => {
+  for (const name of ["client", "worker"] as const) {
+    const { client, outcomes } = await nodeWithJobs(t, 1);
+    let closing: Promise<number> | undefined;
+    const close = () => (name === "client" ? client : worker).close();
+    const deep = async (depth: number): Promise<void> => {
+      await null;
+      await (depth ? deep(depth - 1) : close());
+    };
+    const q = async () => {
+      await client.jobs.create("before", 1);
+      await new sdk.Worker(client, { other() {} }, OPTIONS).close();
+      closing = close().then(() => outcomes.length);
+      await assert.rejects(deep(20), new RegExp(`write void ${name}.close`));
+      return (await client.jobs.create("after", 1)).jobId;
+    };
+    const worker: sdk.Worker = new sdk.Worker(client, { q }, OPTIONS);
+    await worker.run();
+    assert.deepEqual([await closing, outcomes[0]?.result], [1, "created"]);
+  }
 });
 
 test("a job's asynchronous context reaches neither later jobs nor listeners", TIMEOUT, async (t) => {
@@ -150,9 +139,14 @@ test("a job's asynchronous context reaches neither later jobs nor listeners", TI
   assert.deepEqual([...outcomes.map(({ result }) => result), ...inListeners], Array(10).fill("of run"));
 });
 
-test("a process that outlives its last worker after a signal is told once", TIMEOUT, async (t) => {
+test("a signal is sent again after the last worker has stopped, unless the application handles it", TIMEOUT, async (t) => {
   const { client } = await nodeWithJobs(t, 1);
   t.mock.timers.enable({ apis: ["setTimeout"] });
+  const kill = t.mock.method(process, "kill", () => true);
+  const sent = () => {
+    t.mock.timers.tick(5_000);
+    return kill.mock.calls.map((call) => call.arguments);
+  };
   const handler = new EventEmitter();
   const q = () => {
     handler.emit("started");
@@ -161,22 +155,19 @@ test("a process that outlives its last worker after a signal is told once", TIME
   const busy = new sdk.Worker(client, { q }).run();
   await once(handler, "started");
   const idle = new sdk.Worker(client, { q() {} }).run();
-  const logged = t.mock.method(console, "error", () => {});
-  const lines = () => logged.mock.calls.map((call) => String(call.arguments[1])).filter((line) => line.includes("still running"));
   process.emit("SIGTERM", "SIGTERM");
   await idle;
-  t.mock.timers.tick(5_000);
-  assert.deepEqual(lines(), []);
+  assert.deepEqual(sent(), []);
   handler.emit("finish");
   await busy;
-  t.mock.timers.tick(5_000);
-  assert.equal(lines().length, 1);
-  assert.match(lines()[0] ?? "", /^SIGTERM has stopped the worker.*handleSignals: false/);
+  assert.deepEqual(sent(), [[process.pid, "SIGTERM"]]);
+  assert.equal(process.listenerCount("SIGTERM"), 0);
 
-  const closed = new sdk.Worker(client, { q() {} });
-  await Promise.all([closed.run(), closed.close()]);
-  t.mock.timers.tick(5_000);
-  assert.equal(lines().length, 1);
+  process.once("SIGTERM", () => {});
+  const handled = new sdk.Worker(client, { q() {} }).run();
+  process.emit("SIGTERM", "SIGTERM");
+  await handled;
+  assert.equal(sent().length, 1);
 });
 
 test("every error class recognises another copy's errors of that class and its subclasses, and no others", () => {
@@ -193,7 +184,7 @@ test("a worker runs jobs with another copy's client, which closes it", TIMEOUT, 
   const { client, outcomes } = await nodeWithJobs(t, 1);
   const other = loadAnotherCopy();
   const q = async () => {
-    await client.close();
+    void client.close();
     return client.jobs.get("missing").catch((error) => error instanceof other.NotFoundError);
   };
   await new other.Worker(client, { q }, OPTIONS).run();

@@ -183,6 +183,25 @@ test("a handler that ignores its signal is abandoned at shutdown, and its job is
   assert.ok(!requests.some(({ path, body }) => path.endsWith(":release") || body.completions));
 });
 
+for (const isInTime of [true, false]) {
+  test(`a handler that ignores its timeout loses its slot, and ${isInTime ? "can still succeed" : "later its lease"}`, async (t) => {
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    let finish: ((result: string) => void) | undefined;
+    const handler: Handler = (job) => job.payload ?? new Promise((resolve) => (finish = resolve));
+    const { worker, problems, requests } = await work(t, [{ timeout_s: 2 }, { payload: "next" }], handler, { concurrency: 1 });
+    const results = () => requests.flatMap(({ body }) => body?.completions ?? []).map(({ result }) => result);
+    await until(() => finish);
+    for (const ms of [2_000, 10_000]) t.mock.timers.tick(ms);
+    await until(() => results().length > 0);
+    t.mock.timers.tick(isInTime ? 49_999 : 50_000);
+    finish?.("late");
+    await worker.close();
+    assert.deepEqual(results(), isInTime ? ["next", "late"] : ["next"]);
+    assert.equal(/was abandoned/.test(problems.join()), !isInTime);
+    assert.equal(requests[0]?.headers["wheelsched-enforces-timeouts"], "true");
+  });
+}
+
 test("a worker whose claims are invalid stops with the error", async (t) => {
   const { running } = await work(t, [], () => {}, { intercept: () => problem(400, "invalid-request") });
   await assert.rejects(running, { name: "InvalidRequestError" });

@@ -5,7 +5,7 @@ import os
 from contextlib import suppress
 
 from tests.drill.record import Record
-from wheelsched.worker import App
+from wheelsched.worker import App, Stopped
 
 STEP_S = 0.4
 app, record = App(grace_s=4), Record()
@@ -48,10 +48,10 @@ async def newsletter(job):
         async with asyncio.TaskGroup() as group:
             for work in (send(first), send(second), job.step("check", fail_once)):
                 group.create_task(work)
-    except Exception:
+    except (Exception, Stopped, BaseExceptionGroup):
         record.add("ended", **run, outcome="raised")
         raise
     for name in others:
-        with suppress(Exception, asyncio.CancelledError):
+        with suppress(Exception, Stopped, asyncio.CancelledError):
             await send(name)
     record.add("ended", **run, outcome="returned")

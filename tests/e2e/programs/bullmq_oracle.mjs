@@ -382,15 +382,17 @@ describe("the guide", { concurrency: 8 }, () => {
     return queue.drain();
   });
 
-  test("a timeout runs a job with one attempt again, and a late result is discarded", { timeout: 180_000 }, async () => {
+  test("a timeout runs a job with one attempt again, unless its handler succeeds late", { timeout: 180_000 }, async () => {
     const queue = new Ours();
-    const job = await queue.add("slow", { retry: { maxAttempts: 2, initialBackoffS: 0.1 }, timeoutS: 3 });
-    const ignoreSignal = async ({ attempt }) => {
-      if (attempt === 1) await until(() => queue.runs.length > 1);
+    const options = { retry: { maxAttempts: 2, initialBackoffS: 0.1 }, timeoutS: 3 };
+    const jobs = [await queue.add("fails late", options), await queue.add("succeeds late", options)];
+    const ignoreSignal = async ({ attempt, jobId }) => {
+      if (attempt === 1) await new Promise((resolve) => setTimeout(resolve, 3_500));
+      if (attempt === 1 && jobId === jobs[0].jobId) throw new Error("too late");
       return attempt;
     };
     queue.work(ignoreSignal, { concurrency: 2 });
-    assert.equal((await client.jobs.wait(job)).result, 2);
+    assert.deepEqual([(await client.jobs.wait(jobs[0])).result, (await client.jobs.wait(jobs[1])).result], [2, 1]);
   });
 
   test("the rewritten day fields match the same days as in BullMQ", async () => {

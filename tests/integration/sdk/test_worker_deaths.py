@@ -18,8 +18,10 @@ from tests.support.fake_server import FakeServer, Fault
 from tests.unit.worker.test_stopping import until
 from tests.unit.worker.test_worker import Run, running, wait
 from wheelsched.client import Client, JobFailed
+from wheelsched.core import limits
 from wheelsched.core.errors import Forbidden
 from wheelsched.worker import App, Fatal, Job
+from wheelsched.worker.running import attempts
 from wheelsched.worker.tasks import dead_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.xdist_group("worker_deaths")]
@@ -59,20 +61,19 @@ def command(folder, url, source):
             worker.kill()
 
 
-@pytest.mark.parametrize("noticed_by", ["report", "heartbeat"])
-def test_a_job_that_the_server_times_out_is_logged_once_as_an_error(url, client, caplog, noticed_by):
-    app, queue, dead = App(url, lease_s=45 if noticed_by == "report" else 6), f"timeout-{noticed_by}", threading.Event()
+@pytest.mark.parametrize("noticed_by", ["report", "overtime"])
+def test_a_job_that_times_out_is_logged_once_as_an_error(url, client, caplog, monkeypatch, noticed_by):
+    monkeypatch.setattr(attempts, "ABANDON_S", 0.1 if noticed_by == "overtime" else 600)
+    monkeypatch.setattr(limits, "OVERTIME_S_MIN", 0)
+    app, queue = App(url), f"timeout-{noticed_by}"
 
     @app.task(queue)
     def outlast(job: Job) -> None:
-        wait(dead)
         until(lambda: job.timed_out and (job.lease_lost or noticed_by == "report"))
         job.raise_if_stopped()
 
     job = client.jobs.create(queue, timeout_s=1, retry=ONCE)
     with capture_logs() as lines, running(app):
-        wait_dead(client, job)
-        dead.set()
         until(lambda: levels_of(caplog, job))
     assert levels_of(caplog, job) == ["ERROR"]
     assert "is dead after attempt 1: TimedOut" in caplog.text
@@ -80,13 +81,12 @@ def test_a_job_that_the_server_times_out_is_logged_once_as_an_error(url, client,
 
 
 def test_a_timeout_after_a_redrive_is_an_error_only_on_the_last_attempt(url, client, caplog):
-    app, may_end = App(url), {2: threading.Event(), 3: threading.Event()}
+    app = App(url)
 
     @app.task("redriven")
     def work(job: Job) -> None:
         if job.attempt == 1:
             raise Fatal("first")
-        may_end[job.attempt].wait(60)
         until(lambda: job.timed_out)
         job.raise_if_stopped()
 
@@ -94,11 +94,6 @@ def test_a_timeout_after_a_redrive_is_an_error_only_on_the_last_attempt(url, cli
     with running(app):
         wait_dead(client, job)
         client.jobs.redrive(job.job_id)
-        until(lambda: client.jobs.get(job.job_id).attempt == 3)
-        may_end[2].set()
-        until(lambda: len(levels_of(caplog, job)) == 2)
-        wait_dead(client, job)
-        may_end[3].set()
         until(lambda: len(levels_of(caplog, job)) == 3)
     assert levels_of(caplog, job) == ["ERROR", "WARNING", "ERROR"]
 

@@ -34,7 +34,7 @@ export async function sendMail(to: string): Promise<string> {
   while (!existsSync(process.env.FINISH_FILE ?? "")) await sleep(20);
   database.use();
   await (client as unknown as Client).jobs.create("receipts", to);
-  if (to === "handler") await client.close();
+  if (to === "handler") void client.close();
   record("mail sent");
   return `sent to ${to}`;
 }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
 import subprocess
 import sys
 import threading
@@ -12,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from wheelsched.worker import current_job
+from wheelsched.worker import Stopped, current_job
 from wheelsched.worker.attempt import logs, scope
 
 pytestmark = pytest.mark.blocking_allowed
@@ -27,15 +26,15 @@ async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_termina
         yield from ("sleep", "20")
 
     def handler():
-        work = subprocess.run(arguments(), check=False)
-        cleanup = subprocess.run([sys.executable, "-c", "pass"], check=False)
-        return work.returncode, cleanup.returncode
+        with pytest.raises(Stopped):
+            subprocess.run(arguments(), check=False)
+        return subprocess.run([sys.executable, "-c", "pass"], check=False).returncode
 
     running = asyncio.ensure_future(asyncio.to_thread(attempt.run, handler))
     await asyncio.to_thread(starting.wait, 60)
     attempt.interrupt()
     stopped.set()
-    assert await running == (-signal.SIGTERM, 0)
+    assert await running == 0
     assert attempt.job._signs.lost_programs
 
 

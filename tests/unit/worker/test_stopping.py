@@ -26,6 +26,7 @@ from tests.support import unruly_tasks, worker_tasks
 from tests.support.fake_server import FakeJob, FakeServer
 from tests.unit.worker.test_hooks import worker_command
 from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
+from wheelsched.core import limits
 from wheelsched.worker import App, Job, RestartNeeded
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.execution import leftovers, pool
@@ -130,6 +131,28 @@ def test_stopping_a_handler_stops_its_programs(
             until(lambda: any(map(is_waiting_for_program, threading.enumerate())))
     assert (server.released, job.reports) == ([job.job_id], [])
     until(lambda: is_gone(pid.read_text()))
+
+
+@pytest.mark.parametrize("name", ["run_program", "run_shell", "run_in_child", "await_program_in_own_loop", "read_from_own_program"])
+def test_a_thread_does_not_see_its_program_end_in_a_shutdown(
+    server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(scope, "TERMINATE_S", 0.1)
+    monkeypatch.setattr(runner, "STOP_S", WAIT_S)
+    app, pid, seen = app_of(server, grace_s=0), tmp_path / "pid", []
+
+    @app.task("snapshots")
+    def snapshot(job: Job) -> None:
+        with suppress(Exception):
+            getattr(unruly_tasks, name)(job)
+        seen.append("marked as failed")
+
+    job = server.add("snapshots", str(pid))
+    with running(app):
+        until(pid.exists)
+        if name in ("run_shell", "run_in_child"):
+            until(lambda: any(map(is_waiting_for_program, threading.enumerate())))
+    assert (seen, server.released) == ([], [job.job_id])
 
 
 def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp_path: Path) -> None:
@@ -239,7 +262,9 @@ def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["thread", "to_thread", "own thread", "deaf coroutine"])
-def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_a_handler_that_does_not_stop_gives_up_its_slot_but_keeps_its_lease(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
     monkeypatch.setattr(attempts, "ABANDON_S", 0.1)
     app, end = app_of(server, slots=1), threading.Event()
 
@@ -265,9 +290,12 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monk
     with capture_logs() as lines, running(app):
         try:
             assert server.wait_report(quick)["outcome"] == "succeeded"
-            assert server.wait_report(hanging)["error"]["type"] == "TimedOut"
+            assert hanging.reports == [] and app._runner._attempts.heartbeats.is_held(hanging.token)
         finally:
             end.set()
+        report = server.wait_report(hanging)
+    # In the other cases, the handler itself was stopped.
+    assert report["outcome"] == ("succeeded" if kind in ("thread", "deaf coroutine") else "retryable_failure")
     (line,) = [line for line in lines if line["event"] == "handler_abandoned"]
     assert line["job_id"] == hanging.job_id and "in stuck_here" in line["stack"]
 
@@ -282,7 +310,43 @@ def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypa
             Run(app).join()
     finally:
         end.set()
-    assert [job.reports[0]["error"]["type"] for job in jobs] == ["TimedOut"] * 2
+    assert ([job.reports for job in jobs], server.released) == ([[], []], [])  # A retry must not start while this process lives.
+
+
+def test_a_handler_loses_its_lease_at_the_end_of_its_overtime(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attempts, "ABANDON_S", 0.05)
+    monkeypatch.setattr(limits, "OVERTIME_S_MIN", 0.2)
+    app, has_lost = app_of(server), threading.Event()
+
+    @app.task("hang", timeout_s=0.1)
+    def hang(job: Job) -> None:
+        until(lambda: job.lease_lost)
+        has_lost.set()
+
+    job = server.add("hang")
+    with running(app):
+        wait(has_lost)
+        until(lambda: not app._runner._attempts.heartbeats.is_held(job.token))
+    assert (job.reports, server.released, app.statistics().abandoned) == ([], [], 1)
+
+
+def test_a_stop_before_the_start_is_remembered_but_a_repeated_one_is_not(server: FakeServer) -> None:
+    app = app_of(server)
+    app.task("quick")(worker_tasks.quick)
+    job = server.add("quick")
+    app.stop()
+    Run(app).join()
+
+    async def stop_at_once() -> None:
+        serving = asyncio.create_task(app.serve())
+        app.stop()
+        await asyncio.wait_for(serving, WAIT_S)
+
+    asyncio.run(stop_at_once())
+    assert app.statistics().claimed == 0
+    app.stop()
+    with running(app):
+        assert server.wait_report(job)["outcome"] == "succeeded"
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,8 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
     signs = job._signs
     if signs.lease_lost:
         return None
-    if ending.raised is None and not signs.lost_programs and (signs.steps is None or not signs.steps.skipped):
+    is_cut_short = signs.lost_programs or (signs.knows_of_timeout and not signs.is_acknowledged)
+    if ending.raised is None and not is_cut_short and (signs.steps is None or not signs.steps.skipped):
         return ending.completion  # The work is done, even if the handler was asked to stop.
     reason = signs.stop_reason(mono_ms())
     if reason is None and signs.shutdown >= ShutdownStage.LATE and signs.has_skipped_steps():
@@ -107,8 +108,10 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
         return Completion(end.token, "cancelled", error=None if ending.raised is Raised.INTERRUPTION else end.error)
     if end.outcome == "fatal_failure":
         return end
-    # Once the worker has stopped a handler, any exception counts as that stop, unless it is the handler's explicit choice.
-    stop = None if ending.raised is Raised.CHOICE else reason
+    # Once the worker has stopped a handler, any exception counts as that stop, unless it is the handler's explicit choice. Even that must
+    # not make a shutdown use an attempt. But only its choice can make an acknowledged attempt's job run again.
+    would_waste_attempt = reason is StopReason.SHUTDOWN and not signs.is_acknowledged and not isinstance(end, Postponement)
+    stop = None if ending.raised is Raised.CHOICE and not would_waste_attempt else reason
     if stop is StopReason.TIMEOUT:
         end = Completion(end.token, "retryable_failure", error=outcomes.timed_out(timeout_s))
     if signs.is_acknowledged and stop is not StopReason.SHUTDOWN and _was_cut_short(job, ending):
@@ -127,17 +130,6 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
 def _was_cut_short(job: Job[Any], ending: Ending) -> bool:
     """Return whether something other than the handler may have ended its work. A signal for the worker can also reach its programs."""
     if ending.raised is Raised.CHOICE:
-        return job.timed_out and not isinstance(ending.completion, Postponement)
-    return ending.raised is Raised.INTERRUPTION or job.timed_out or bool(job._signs.shutdown) or job._signs.is_past_soft_deadline()
-
-
-def predict_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Completion | GiveBack | None:
-    """Return the outcome that a node would record. Unlike a task's timeout, the job's own also ends the attempt on the node."""
-    end, signs = choose_outcome(job, ending, timeout_s), job._signs
-    if end is None or not job.timed_out or timeout_s != job._claimed.timeout_s:
-        return end
-    # A node still accepts an acknowledged attempt's success or snooze, unless something else has acted on the job's death.
-    is_revived = isinstance(end, Postponement) or (isinstance(end, Completion) and end.outcome == "succeeded")
-    if is_revived and signs.is_acknowledged and not (job.schedule or job.flow_run or job.parent or job.children):
-        return end
-    return choose_outcome(job, ending_with(job, Stopped()), timeout_s)
+        return job._signs.is_past_deadline() and not isinstance(ending.completion, Postponement)
+    signs = job._signs
+    return ending.raised is Raised.INTERRUPTION or signs.is_past_deadline() or bool(signs.shutdown) or signs.is_past_soft_deadline()

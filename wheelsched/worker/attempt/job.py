@@ -273,7 +273,10 @@ class Job(Generic[P_co]):
         """Seconds until the attempt times out, never below 0. None if it has no timeout."""
         if self._signs.deadline_ms is None:
             return None
-        return max(0, self._signs.deadline_ms - mono_ms()) / 1000
+        if (left_ms := self._signs.deadline_ms - mono_ms()) > 0:
+            return left_ms / 1000
+        self._signs.tell_handler()
+        return 0.0
 
     @property
     def deadline(self) -> datetime | None:
@@ -301,8 +304,11 @@ class Job(Generic[P_co]):
 
     @property
     def should_stop(self) -> bool:
-        """True after a cancellation, a lost lease, a timeout, or the end of the worker's shutdown grace period."""
-        return self._signs.is_stopping()
+        """True after a cancellation, a lost lease, a timeout, or the end of the worker's shutdown grace period.
+
+        To stop with work left, call `raise_if_stopped`. A handler that returns counts as done, unless it has learnt of its timeout.
+        """
+        return self._signs.tell_handler()
 
     def raise_if_stopped(self) -> None:
         """Raise `Stopped` if `should_stop` is True. Threads cannot be interrupted, so a plain `def` handler should call this regularly.
@@ -491,7 +497,6 @@ class Job(Generic[P_co]):
         if step.has_skipped_inner_step or self._signs.lost_programs:
             raise Stopped
         step.is_saving = True
-        hazards.check_return(self, step.name)
         with self._signs.saving(step.name, has_run=not has_not_run(returned)):
             yield encode_step_result(step.name, returned, schema)
 

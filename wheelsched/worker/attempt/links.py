@@ -139,7 +139,7 @@ class ClientLink(LocalLink):
             except StaleLease:
                 signs.lease_lost = True
             except WheelschedError as error:
-                waited_s, is_over = self._loop.time() - began_s, signs.phase is Phase.ENDED or job.timed_out
+                waited_s, is_over = self._loop.time() - began_s, signs.phase is Phase.ENDED or signs.is_past_deadline()
                 # A rejection that outlasts the lease concerns this request alone, so another attempt would repeat the work in vain.
                 is_rejected = error.status < 500 and (is_over or waited_s >= self.lease_s)
                 if not is_temporary(error) or is_rejected or error.required_format is not None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
 from typing import Any, Final
 
 import structlog
@@ -18,7 +17,6 @@ from structlog.typing import EventDict, WrappedLogger
 
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.worker.attempt.scope import running_job
-from wheelsched.worker.outcomes import SoftTimeout
 
 _LEVELS: Final[tuple[LogLevelName, ...]] = ("debug", "debug", "info", "warning", "error", "critical")  # by tens of `logging`'s levels
 _NOT_IN_MESSAGE: Final = frozenset({"event", "level", "timestamp", "exc_info", "job_id", "queue", "attempt"})
@@ -33,7 +31,7 @@ class JobLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Add `record` to the job's log, or do nothing outside a job."""
         if (job := running_job()) is not None:
-            with _suppressing_errors():
+            with suppress(Exception):  # A value that cannot be formatted must not fail the job.
                 job.log(self.format(record), level=_level_name(record.levelno))
 
 
@@ -46,7 +44,7 @@ def handlers_of(logger: logging.Logger) -> list[logging.Handler]:
 def capture_record(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     """In the worker's own formatter, add a record to its job's log, unless the application has another handler for it."""
     if (job := running_job()) is not None:
-        with _suppressing_errors():
+        with suppress(Exception):  # A value that cannot be formatted must not fail the job.
             record = event["_record"]
             if len(handlers_of(logging.getLogger(record.name))) <= 1:
                 job.log(_text_of({"event": event["event"], "exc_info": event.get("exc_info")}), level=_level_name(record.levelno))
@@ -72,7 +70,7 @@ class EventCapture:
 
     def __call__(self, logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
         if (job := running_job()) is not None:
-            with _suppressing_errors():
+            with suppress(Exception):  # A value that cannot be formatted must not fail the job.
                 if type(logger) is structlog.WriteLogger and self._processors_after() == self._following:
                     job.log(_text_of(event), level=event["level"] if event.get("level") in _LEVELS else "info")
         return event
@@ -89,14 +87,3 @@ def _text_of(event: EventDict) -> str:
 
 def _level_name(number: int) -> LogLevelName:
     return _LEVELS[max(0, min(number // 10, len(_LEVELS) - 1))]
-
-
-@contextmanager
-def _suppressing_errors() -> Iterator[None]:
-    """Keep a value that cannot be formatted from failing the job. A soft timeout can strike anywhere, and must reach the handler."""
-    try:
-        yield
-    except SoftTimeout:
-        raise
-    except Exception:
-        pass

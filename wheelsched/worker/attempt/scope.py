@@ -27,6 +27,7 @@ from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host import system, waits
+from wheelsched.worker.host.wait_interrupts import interrupt_waits
 from wheelsched.worker.host.waits import Waits
 from wheelsched.worker.outcomes import Stopped, message_of
 
@@ -108,17 +109,22 @@ class Scope:
     def cancel_handler(self) -> None:
         """Cancel an `async def` handler. What it is waiting for is stopped only after it has ended, so that it can do that itself."""
         if self.handler_task is not None:
-            self._cancel(self.handler_task)
+            self._cancel_handler_task(self.handler_task)
         self._cancel_spared_steps()
 
     def interrupt(self) -> None:
         """Stop whatever a handler in a thread may be waiting for: its programs, or the coroutine that it has returned."""
         self.is_interrupted = True
         if self.main_task is not None:
-            self._cancel(self.main_task)
+            self._cancel_handler_task(self.main_task)
         elif self.handler_thread is not None:
             self._terminate_programs()
         self._cancel_spared_steps()
+
+    def _cancel_handler_task(self, task: asyncio.Task[Any]) -> None:
+        if self.job is not None and not task.done():
+            self.job._signs.tell_handler()
+        self._cancel(task)
 
     def _cancel_spared_steps(self) -> None:
         """Cancel the steps that have outlived a sibling's failure. Their task group would not cancel them a second time."""
@@ -142,7 +148,10 @@ class Scope:
         """Kill the attempt's programs at once. This is safe in a signal handler."""
         for task in self._live_tasks():
             self._note_waits(task)
-        self._terminated |= system.process_tree([*self._note_threads_waits().pids, *self._live_pids()])
+        tree = system.process_tree([*self._note_threads_waits().pids, *self._live_pids()])
+        if tree - self._terminated:
+            self._interrupt_waits()
+        self._terminated |= tree
         self._kill_terminated()
 
     async def wind_up(self, on_stopping: Callable[[], object]) -> None:
@@ -155,7 +164,7 @@ class Scope:
 
     def waits_for_steps(self) -> bool:
         """Return whether steps are running that may still finish. Give up those that have outlived the handler for too long."""
-        if self.job is None or (steps := self.job._signs.steps) is None or self.job.should_stop:
+        if self.job is None or (steps := self.job._signs.steps) is None or self.job._signs.is_stopping():
             return False
         self._gives_up_at_ms = self._gives_up_at_ms or mono_ms() + steps.patience_s() * 1000
         if mono_ms() >= self._gives_up_at_ms:
@@ -203,8 +212,17 @@ class Scope:
         threads = (self.handler_thread, *map(running.get, calls), *self._owned(threading.Thread))
         return [thread for thread in threads if thread is not None and thread.is_alive()]
 
+    def _live_programs(self) -> list[Any]:
+        return [program for program in (*self._programs, *self._owned(waits.PROGRAMS)) if _is_running(program)]
+
     def _live_pids(self) -> list[int]:
-        return [program.pid for program in (*self._programs, *self._owned(waits.PROGRAMS)) if _is_running(program)]
+        return [program.pid for program in self._live_programs()]
+
+    def _interrupt_waits(self) -> None:
+        """Keep the attempt's threads from seeing a failure in the programs that are about to be terminated."""
+        if self.handler_thread is not None and self.job is not None:
+            self.job._signs.lost_programs = True
+        interrupt_waits(self._live_threads, self._live_programs())
 
     def _cancel(self, task: asyncio.Future[Any]) -> None:
         self._note_waits(task)
@@ -238,8 +256,7 @@ class Scope:
         workers = [pid for pids in pools.values() for pid in pids]
         tree = system.process_tree([*found.pids, *self._live_pids(), *workers]) - self._terminated
         if tree:
-            if self.handler_thread is not None and self.job is not None:
-                self.job._signs.lost_programs = True
+            self._interrupt_waits()
             self._terminated |= tree
             # A pool must end its workers itself. It would replace those that are killed, or deadlock on a lock that one of them held.
             for pool in pools:

@@ -74,6 +74,8 @@ class Signs:
     lease_lost = False
     # Whether a program was terminated while a handler in a thread ran. What the handler makes of that is not a real outcome.
     lost_programs = False
+    # Whether the handler has learnt of its timeout. If it then returns, it has probably left work undone.
+    knows_of_timeout = False
     soft_deadline_ms: int | None = None
     had_soft_timeout = False
     # Whether `soft_timeout.py` raises the soft timeout in the handler, so that no step has to.
@@ -107,8 +109,6 @@ class Signs:
         """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
         try:
             yield
-        except (Stopped, SoftTimeout):
-            raise
         except Exception:
             if has_run:
                 self.not_run -= {step}
@@ -139,9 +139,19 @@ class Signs:
     def is_stopping(self) -> bool:
         return self.stop_reason(mono_ms()) is not None
 
+    def is_past_deadline(self) -> bool:
+        return self.deadline_ms is not None and self.deadline_ms <= mono_ms()
+
+    def tell_handler(self) -> bool:
+        """Return whether the handler must stop, and note that it now knows why."""
+        reason = self.stop_reason(mono_ms())
+        if reason is StopReason.TIMEOUT and self.phase is Phase.RUNNING:
+            self.knows_of_timeout = True
+        return reason is not None
+
     def raise_if_stopped(self) -> None:
         """Raise `Stopped` if the handler must stop, or else `SoftTimeout` at the first call after the soft deadline."""
-        if self.is_stopping():
+        if self.tell_handler():
             raise Stopped
         if (soft_ms := self.soft_deadline_ms) is not None and soft_ms <= mono_ms() and self.take_soft_timeout():
             raise SoftTimeout

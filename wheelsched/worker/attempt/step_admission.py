@@ -12,7 +12,7 @@ from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.state import Link, Signs
 from wheelsched.worker.attempt.steps import ENCLOSING, PATIENCE_S_MAX, RunningStep, Steps
-from wheelsched.worker.outcomes import SoftTimeout, Stopped
+from wheelsched.worker.outcomes import Stopped
 
 _LOOK_AGAIN_S: Final = 0.05
 _CREATING_STEPS: Final = threading.Lock()
@@ -34,12 +34,9 @@ def running_step(job: object, signs: Signs, name: str) -> Iterator[RunningStep]:
     ENCLOSING.set((*enclosing, step))
     try:
         yield step
-        steps.soft_timed_out.discard(name)
     except BaseException as error:
         if signs.is_stopping():
             _note_skipped(signs, step, steps)
-        elif signs.had_soft_timeout and isinstance(error, SoftTimeout | asyncio.CancelledError) and not step.is_saving:
-            steps.soft_timed_out.add(name)
         if step.is_refused or not isinstance(error, asyncio.CancelledError):
             steps.failure_count += 1
         if step.is_refused and signs.link is not None:

@@ -155,7 +155,6 @@ class Steps:
 
     Attributes:
         skipped: The steps that the worker has refused or interrupted, so that the attempt cannot succeed.
-        soft_timed_out: The steps that the soft timeout has left undone. The handler decides whether it needs them.
     """
 
     def __init__(self, deadline_ms: int | None = None) -> None:
@@ -163,7 +162,6 @@ class Steps:
         self.running: list[RunningStep] = []
         self.failure_count = 0
         self.skipped: set[str] = set()
-        self.soft_timed_out: set[str] = set()
 
     def patience_s(self) -> float:
         """Return how long to wait for a step that the handler no longer needs. It may hang, and the outcome must precede the timeout."""

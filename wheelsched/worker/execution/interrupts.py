@@ -64,7 +64,7 @@ def watching(loop: asyncio.AbstractEventLoop, on_blocked: Callable[[], None]) ->
         if not is_blocked() or (blocking := scope.current()) is None or blocking.job is None:
             return
         on_blocked()
-        if blocking.job.should_stop:
+        if blocking.job._signs.tell_handler():
             asked_at_s = time.monotonic()  # Its cleanup gets as much time again.
             stack = "".join(traceback.format_stack(frame, limit=10))
             loop.call_soon_threadsafe(lambda: log.warning("blocking_handler_interrupted", stack=stack))

@@ -27,10 +27,11 @@ from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.tracebacks import without_variables
-from wheelsched.worker.attempt import hazards, logs, soft_timeout
+from wheelsched.worker.attempt import logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
 from wheelsched.worker.attempt.failures import PortableError
+from wheelsched.worker.attempt.flask_context import with_flask_context
 from wheelsched.worker.attempt.hooks import HookReference, Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.phases import Phase, ShutdownStage
@@ -239,7 +240,7 @@ class _WorkerLink:
     def _exchange(self, job: Job, message: Message, future: Future[Any]) -> None:
         try:
             self._connection.exchange(job, message)
-        except Exception as error:
+        except (Exception, Stopped) as error:
             future.set_exception(error)
         else:
             job._signs.is_acknowledged |= isinstance(message, Request) and message.checkpoint is None
@@ -316,8 +317,9 @@ def _run(call: Call, hooks: Hooks) -> Ending:
         with system.forks_exit(), tracing.continuing(call.traceparent):
             handler = pickle.loads(call.handler)
             with soft_timeout.in_main_thread(job._signs):
-                result = hooks.call_blocking(handler, job, _event_loop)
-            hazards.check_success(job, job._signs.steps)
+                result = with_flask_context(hooks).call_blocking(handler, job, _event_loop)
+            if job._signs.knows_of_timeout and not job._signs.is_acknowledged:
+                raise Stopped  # The worker may not have killed this process yet.
             return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
         ending = replace(ending_with(job, raised := contain(error)), error=PortableError(raised))

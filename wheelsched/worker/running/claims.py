@@ -173,7 +173,7 @@ class ClaimLoops:
         if settings.limits.max_jobs is not None:
             slots = min(slots, max(1, settings.limits.max_jobs - self.started_count))
         wanted: dict[str, Any] = {"jobs_max": slots, "lease_s": settings.lease_s, "worker": settings.worker, "fetch_blobs": False}
-        wanted["slots"] = settings.slots
+        wanted["slots"], wanted["enforces_timeouts"] = settings.slots, True
         queues = claimer.queues
         if reports:
             call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, queues, **wanted))

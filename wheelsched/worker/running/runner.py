@@ -19,6 +19,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.retries import LAST_RELEASE_S
 from wheelsched.worker.attempt import logs
+from wheelsched.worker.attempt.flask_context import with_flask_context
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.scope import containing_exits
@@ -62,7 +63,7 @@ class WorkerStatistics:
         lost: Attempts whose lease was lost while they ran.
         stale: Outcomes that the server rejected because the lease had ended.
         unreported: Outcomes that the server never received or accepted.
-        abandoned: Handlers that the worker stopped waiting for, after a timeout, a lost lease or the grace period.
+        abandoned: Handlers that could not be stopped, after a timeout, a lost lease or the grace period.
     """
 
     running: int = 0
@@ -111,7 +112,7 @@ class Runner:
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )
-        self._starters: dict[Kind, Starter] = {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks), Kind.PROCESS: self._pool}
+        self._starters: dict[Kind, Starter] = {Kind.PROCESS: self._pool}
         self._counts: Counter[str] = Counter()
         self._stop = StopState(lanes, settings.grace_s)
         self._stop_asked_at_ms: int | None = None
@@ -162,6 +163,8 @@ class Runner:
         await self._hooks.start()
         logs.after_start(keeps_job_logs=self._settings.job_logs != "never")
         try:
+            hooks = with_flask_context(self._hooks)  # A start hook may have pushed that context.
+            self._starters |= {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks)}
             self.leftovers.begin()
             with (
                 containing_exits(self._loop),
@@ -249,6 +252,8 @@ class Runner:
             await asyncio.wait((idle, self._stop.shutdown), return_when=asyncio.FIRST_COMPLETED)
         finally:
             idle.cancel()
+        if not self._stop.shutdown.done():
+            self._attempts.abandon_all()  # Only handlers that have timed out are left, and the worker claims nothing while it waits.
         for stage, share in ((ShutdownStage.REQUESTED, 0.5), (ShutdownStage.LATE, 0.25), (ShutdownStage.LAST_QUARTER, 0.25)):
             self._attempts.signal_shutdown(stage)
             if await self._wait_idle(self._settings.grace_s * share):
@@ -257,7 +262,7 @@ class Runner:
         if await self._wait_idle(STOP_S):
             return
         self._attempts.abandon_all()
-        await self._attempts.idle.wait()
+        await self._attempts.all_ended.wait()
 
     async def _extend_unreleased(self) -> None:
         """Make the leases of the jobs that are still running last until this process is gone."""
@@ -283,7 +288,7 @@ class Runner:
     async def _wait_idle(self, bound_s: float) -> bool:
         try:
             async with asyncio.timeout(bound_s):
-                await self._attempts.idle.wait()
+                await self._attempts.all_ended.wait()
         except TimeoutError:
             return False
         return True

@@ -13,6 +13,7 @@ export const LEASE_S_MIN = 1;
 export const LOG_BYTES_MAX = 65536;
 export const LOG_LINE_OVERHEAD_BYTES = 80;
 export const LOG_MESSAGE_BYTES_MAX = 8192;
+export const OVERTIME_S_MIN = 60;
 export const PAYLOAD_BYTES_DEFAULT = 65536;
 export const PAYLOAD_BYTES_MAX = 262144;
 export const PROGRESS_BYTES_MAX = 4096;

@@ -1,16 +1,18 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { OVERTIME_S_MIN } from "../generated/limits.js";
 import type { ClaimedJobInfo, ReleaseRequest } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
 import { sleep } from "../real-time.js";
 import { AbortWatch } from "./abort-watch.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
+import type { HandlerCalls } from "./handler-calls.js";
 import type { JobLog } from "./job-log.js";
 import { FatalError, StoppedError, type StopReason } from "./outcomes.js";
 
-// How long a handler may run on after it was stopped, before the worker stops waiting for it. After a cancellation there is no such
+// How long a handler may run on after it was stopped, before its slot is given to another job. After a cancellation there is no such
 // limit, because the attempt still belongs to this worker and a success would count.
 const ABANDON_MS: Partial<Record<StopReason, number>> = { timeout: 10_000, "lease-lost": 10_000, shutdown: 5_000 };
 
@@ -49,6 +51,10 @@ export class Attempt {
   snoozeReason: ReleaseRequest["reason"];
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
+  /** Whether the handler may have seen the abort of its timeout before it ended. */
+  knowsOfTimeout = false;
+  /** Whether the attempt has lost its slot after a timeout. It keeps its lease, so that no retry runs beside it. */
+  isAbandoned = false;
   /** Present once the handler has logged something. */
   log: JobLog | undefined;
   /** Present once the handler has used a step or saved a checkpoint. */
@@ -57,6 +63,7 @@ export class Attempt {
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;
   readonly #onEnded: (ending: Ending) => void;
+  readonly #onAbandoned: () => void;
   #ending: Ending | undefined;
   #wasAbortDelayed = false;
   #abortedAtMs: number | undefined;
@@ -67,10 +74,11 @@ export class Attempt {
   #steps: Set<RunningStep> | undefined;
   #onStepEnded: (() => void) | undefined;
 
-  constructor(claimed: ClaimedJobInfo, job: ActiveJob, onEnded: (ending: Ending) => void) {
+  constructor(claimed: ClaimedJobInfo, job: ActiveJob, onEnded: (ending: Ending) => void, onAbandoned: () => void) {
     this.token = claimed.leaseToken;
     this.job = job;
     this.#onEnded = onEnded;
+    this.#onAbandoned = onAbandoned;
   }
 
   /**
@@ -79,6 +87,7 @@ export class Attempt {
    * @param needsConfirmation Whether the lease may be over already. The handler then starts only after `confirm`.
    */
   async run(
+    calls: HandlerCalls,
     handler: Handler,
     download: (payloadRef: string, attempt: Attempt) => Promise<Buffer>,
     needsConfirmation: boolean,
@@ -96,7 +105,8 @@ export class Attempt {
         signal.throwIfAborted();
       }
       if (job.payloadRef !== undefined) attachBlob(job, await download(job.payloadRef, this));
-      ending = { type: "returned", result: await handler(job, signal) };
+      ending = { type: "returned", result: await calls.call(handler, job, signal) };
+      this.knowsOfTimeout = this.stopReason === "timeout" && this.mayHaveSeenAbort;
       if (this.#lateSave && this.#wasAbortDelayed) await this.#undoLateSave();
     } catch (error) {
       ending = { type: "threw", error };
@@ -227,7 +237,7 @@ export class Attempt {
     if (this.phase === "ended") return;
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
-    if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#abandon(), abandonMs));
+    if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#onStuck(reason), abandonMs));
     this.#abortOnce(reason);
     this.#resume?.();
   }
@@ -239,11 +249,20 @@ export class Attempt {
     this.#watch.abort(new StoppedError(reason));
   }
 
-  /** Stops waiting. A handler's success or fatal error stands, because its job will not run beside the step that it has left. */
-  #abandon(): void {
+  /** Stops waiting, except after a timeout. A handler's success or fatal error stands, because its job will not run again. */
+  #onStuck(reason: StopReason): void {
     const ending = this.#ending;
-    const isFinal = ending?.type === "threw" ? ending.error instanceof FatalError : !this.hasSkippedStep;
-    this.#end(ending && isFinal ? ending : { type: "abandoned" });
+    const isFinal = ending?.type === "threw" ? ending.error instanceof FatalError : !this.hasSkippedStep && !this.knowsOfTimeout;
+    if (ending && isFinal) {
+      this.#end(ending);
+    } else if (reason === "timeout" && this.stopReason !== "lease-lost") {
+      const leftMs = Math.max(this.job.timeoutS, OVERTIME_S_MIN) * 1000 - (ABANDON_MS.timeout ?? 0);
+      this.#timers.push(setTimeout(() => this.#onStuck("lease-lost"), leftMs));
+      this.isAbandoned = true;
+      this.#onAbandoned();
+    } else {
+      this.#end({ type: "abandoned" });
+    }
   }
 
   #end(ending: Ending): void {

@@ -136,7 +136,11 @@ export class Claimer {
     const claimId = randomUUID();
     let jobs: ClaimedJobInfo[];
     try {
-      const headers = { "wheelsched-worker-slots": String(this.#settings.concurrency), "wheelsched-claim-id": claimId };
+      const headers = {
+        "wheelsched-worker-slots": String(this.#settings.concurrency),
+        "wheelsched-claim-id": claimId,
+        "wheelsched-enforces-timeouts": "true",
+      };
       const options = { body, headers, retries: 0, timeoutS: waitS + transport.timeoutS, signal: claim.abort.signal };
       const thread = claim.isLongPoll && !transport.isClosed ? this.#owner.longPolls() : undefined;
       if (thread) {

@@ -22,8 +22,8 @@ function decide(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
   const { token, isAcknowledged, hasSkippedStep } = attempt;
   if (ending.type === "abandoned") return { type: "abandon" };
   if (attempt.stopReason === "lease-lost") return { type: "forget" };
-  // The work is done, even if the handler was asked to stop.
-  if (ending.type === "returned" && !hasSkippedStep) {
+  // The work is done, even if the handler was asked to stop. But one that has seen its timeout has probably left work undone.
+  if (ending.type === "returned" && !hasSkippedStep && (!attempt.knowsOfTimeout || isAcknowledged)) {
     return { type: "report", outcome: succeeded(token, ending.result, codec), result: ending.result };
   }
   const reason = attempt.stopReason;
@@ -44,8 +44,8 @@ function decide(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
   if (step !== undefined) {
     return { type: "fail", outcome: notSaved(token, error, `the result of step ${JSON.stringify(step.slice(0, 100))}`), error };
   }
-  // The server makes an acknowledged attempt's job DEAD instead of releasing it.
-  if (reason === "shutdown" && !isDeliberate(error)) return { type: "release" };
+  // A shutdown uses no attempt. The server makes an acknowledged attempt's job DEAD instead of releasing it, so there a choice stands.
+  if (reason === "shutdown" && !isPostponed && !(isAcknowledged && isDeliberate(error))) return { type: "release" };
   if (error instanceof Snooze) return isPostponed ? { type: "postpone", outcome, afterS: error.afterS } : { type: "report", outcome };
   const isUnsaved = isAcknowledged && attempt.checkpoints?.hasUnsavedState;
   return { type: "fail", outcome: isUnsaved ? notSaved(token, error, "the checkpoint") : outcome, error };

@@ -106,13 +106,17 @@ export function failed(token: string, error: unknown, stopReason: StopReason | u
   const retry = { token, outcome: "retryable_failure" } as const;
   if (error instanceof Snooze) return outcome({ ...retry, error: { type: "Snooze" }, retryAfterS: error.afterS });
   if (error instanceof RetryError) return outcome({ ...retry, error: describe(error), retryAfterS: error.afterS });
-  return outcome({ ...retry, error: stopReason === "timeout" ? { type: "TimedOut", message: STOP_MESSAGES.timeout } : describe(error) });
+  return outcome({
+    ...retry,
+    error: stopReason === "timeout" ? { type: "TimedOut", code: "timed_out", message: STOP_MESSAGES.timeout } : describe(error),
+  });
 }
 
 /** Returns the outcome of an acknowledged attempt that `error` has cut short. A retry would repeat its work. */
 export function workerLost(token: string, error: unknown): Outcome {
   const message = `${describe(error).message}. The attempt was acknowledged, so the job runs again only if it is redriven`;
-  return outcome({ token, outcome: "fatal_failure", error: { type: "worker_lost", message } });
+  const code = error instanceof StoppedError && error.reason === "timeout" ? { code: "timed_out" } : {};
+  return outcome({ token, outcome: "fatal_failure", error: { type: "worker_lost", ...code, message } });
 }
 
 /** Returns the outcome of an attempt that has failed with `error` after it could not save `what`. A retry would repeat its work. */
