@@ -72,7 +72,7 @@ def flood(job):
 @app.task("crash")
 def crash(job):
     try:
-        job.save_checkpoint_blocking("x" * 70_000)
+        job.save_checkpoint_blocking({"steps": {}, "x": "x" * 69_983})
     except PayloadTooLarge as error:
         log.warning("%s", error.detail)
     job.acknowledge_blocking()

@@ -72,6 +72,6 @@ class CrontabMachine:
 
     async def handle(self, claimed):
         """Return what a claimed job's command prints, or raise the handler's `Snooze` or `Fatal`."""
-        job = SimpleNamespace(**{name: getattr(claimed, name) for name in claimed.__struct_fields__})
+        job = SimpleNamespace(**{name: getattr(claimed, name) for name in claimed.__struct_fields__}, _claimed=claimed)
         await self.app.tasks["cron"](job)
         return job.output

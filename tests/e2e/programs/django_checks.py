@@ -187,7 +187,7 @@ class TasksApi(WithNode, TestCase):
 
     def test_the_task_of_an_unknown_application_waits_for_a_newer_worker(self):
         get_client().jobs.create("default", {"task": "loyalty.tasks.award", "args": [], "kwargs": {}})
-        self.assertEqual([end.status for end in self.node.work_off()], ["RETRYING"])
+        self.assertEqual([(end.status, end.uses_attempt) for end in self.node.work_off()], [("RETRYING", False)])
 
     def test_the_apps_hooks_change_a_tasks_job(self):
         self.addCleanup(app._hooks.on_enqueue.remove, app.on_enqueue(lambda job: job.replace(payload={**job.payload, "args": [6, 4]})))

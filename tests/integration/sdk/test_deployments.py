@@ -6,6 +6,7 @@ from datetime import date
 
 import pytest
 
+from wheelsched.commands.exec_app import exec_app
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, Job, current_job
 from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
@@ -251,6 +252,13 @@ async def test_a_handwritten_call_of_a_missing_function_does_not_reach_the_handl
             (None, False),
             ("charge", True),
         ]
+
+
+async def test_exec_runs_its_program_for_a_job_with_a_name():
+    app = exec_app("billing", ["true"], fatal_exits=(), lease_s=None)
+    async with open_test_node() as node:
+        await node.client.jobs.create("billing", labels={"task": "poll"})
+        assert [each.status for each in await node.work_off(app)] == ["SUCCEEDED"]
 
 
 @pytest.mark.parametrize("name", ["poll", None])
