@@ -2,9 +2,11 @@
 
 import os
 import pwd
+from datetime import timedelta
 from itertools import count
 
 import pytest
+from msgspec import structs
 from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
@@ -108,7 +110,7 @@ async def test_a_run_fails_visibly_if_a_new_worker_cannot_tell_its_line(node, st
         await machine.handle(waiting)
     await linger(node, machine)
     with pytest.raises(Fatal, match="schedules run"):
-        await machine.handle(waiting)
+        await machine.handle(structs.replace(waiting, lease_expires_at=waiting.lease_expires_at + timedelta(minutes=5)))
     assert await outputs(node, machine) == ["b", "a"]
 
 

@@ -256,9 +256,16 @@ async def test_a_handwritten_call_of_a_missing_function_does_not_reach_the_handl
 
 async def test_exec_runs_its_program_for_a_job_with_a_name():
     app = exec_app("billing", ["true"], fatal_exits=(), lease_s=None)
-    async with open_test_node() as node:
-        await node.client.jobs.create("billing", labels={"task": "poll"})
-        assert [each.status for each in await node.work_off(app)] == ["SUCCEEDED"]
+    async with open_test_node(serve=True) as node, asyncio.timeout(120):
+        job = await node.client.jobs.create("billing", labels={"task": "poll"})
+        serving = asyncio.create_task(app.serve(url=node.url))
+        try:
+            while (job := await node.client.jobs.get(job.job_id)).status in ("QUEUED", "RUNNING"):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        finally:
+            app.stop()
+            await serving
+    assert job.status == "SUCCEEDED"
 
 
 @pytest.mark.parametrize("name", ["poll", None])
