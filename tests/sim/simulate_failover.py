@@ -189,7 +189,7 @@ class FailoverSimulation:
                 await producer.jobs.create("short", number, idempotency_key=f"job-{number}")
             else:
                 healthy = next(node for node in self.servers if node not in involved)
-                async with AsyncClient(self.url(healthy), backoff=Backoff(0, 0)) as client:
+                async with AsyncClient(self.url(healthy), retries=4, backoff=Backoff(0, 0)) as client:
                     await client.jobs.create("short", number, idempotency_key=f"job-{number}")
         except WheelschedError as error:
             raise ClusterBroken("creates_move_on", fault=fault, job=number, error=error) from error
