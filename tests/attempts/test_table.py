@@ -163,7 +163,7 @@ class Trial:
             await self.node.client.queues.pause(ending)
         await self.node.advance(s=65 if ending == "overtime" else 5)
         for path in paths:
-            Path(f"{path}.go").touch()
+            path.with_name(f"{path.name}.go").touch()
 
     async def check(self):
         """Compare the jobs with the table. Call this when no worker runs, so that a late report would have arrived."""

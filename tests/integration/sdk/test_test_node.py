@@ -135,7 +135,7 @@ async def test_an_attempt_whose_time_ran_out_meanwhile_is_not_reported() -> None
     @app.task("slow")
     async def work(job: Job) -> None:
         if job.attempt == 1:
-            await node.advance(s=61)
+            await node.advance(s=121)  # the timeout and the overtime
 
     async with open_test_node() as node:
         await node.client.jobs.create("slow", timeout_s=60, retry={"initial_backoff_s": 3600})
