@@ -279,7 +279,7 @@ cdef class CompiledRules:
         cdef int64_t now_ms = context.time_ms, stamp_ms = context.stamp_ms, watermark_ms = group_state.watermark_ms
         cdef int64_t free_bytes = job_cache.free_bytes, base_ms, fire_at_ms, requested_ms, window_ms, spread_ms
         cdef uint64_t spread = 0, serial, order = group_state.order, now_order = <uint64_t>min(now_ms, ORDER_MS_MAX) << 10
-        cdef bint held
+        cdef bint held, is_delayed
         cdef const char* raw_id
         cdef bytes spec = None, prefix = None, job_id, payload, row
         cdef str tenant = None, queue = None
@@ -306,8 +306,10 @@ cdef class CompiledRules:
                 shared = self.shared_state(tenant, queue, self.decode_spec(spec), context.time_ms)
                 flags = (START_DEADLINE if shared.start_deadline_ms >= 0 else 0) | (CALLBACK if shared.callback else 0)
             base_ms, spread_ms, window_ms = field(command, "run_at_ms"), field(command, "spread_ms"), field(command, "window_ms")
+            is_delayed = False
             if base_ms == -1:
                 base_ms = stamp_ms + <int64_t>field(command, "delay_ms")
+                is_delayed = base_ms != stamp_ms or spread_ms != 0
             if spread_ms > 0 or window_ms > 0:
                 spread = self.spread_hash(job_id)
             if spread_ms > 0:
@@ -329,6 +331,8 @@ cdef class CompiledRules:
             field_set(state, "held", held)
             field_set(state, "serial", serial)
             field_set(state, "stored_bytes", len(spec) + len(payload))
+            if is_delayed and group_state.format >= 8:
+                field_set(state, "lease_expires_at_ms", -stamp_ms)  # as in `ApplyContext.delayed`
             if fingerprint:
                 field_set(state, "fingerprint", fingerprint)
                 field_set(state, "keep_until_ms", keep_until)

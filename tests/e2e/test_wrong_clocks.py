@@ -135,12 +135,12 @@ CASES = [
     pytest.param(*case, marks=() if case in IN_CI else pytest.mark.soak)
     for size in (1, 3)
     for error in ("day-ahead", "year-ahead", "hour-behind", "1970")
-    for case in ((size, error, "boot"), (size, error, "running"))
+    for case in ((size, error, "boot"), (size, error, "running"), (size, error, "running, then a restart"))
 ]
 
 
 @pytest.mark.parametrize(("size", "error", "when"), CASES)
-def test_a_clock_that_was_wrong_deletes_nothing_and_is_reported_if_schedules_stay_silent(open_site, size, error, when):
+def test_a_clock_that_was_wrong_deletes_nothing_and_needs_no_repair(open_site, size, error, when):
     site = open_site(size)
     (timeline,) = (path.name.partition("-")[2] for path in (site.folder / "backup").iterdir())
     with Client(site.url) as client, Http(site.url) as http:
@@ -153,15 +153,16 @@ def test_a_clock_that_was_wrong_deletes_nothing_and_is_reported_if_schedules_sta
         )
         noted_ms = site.wait_backed_up()
         client.jobs.cancel(waiting)
+        tomorrow = client.jobs.create("later", delay_s=20 * 3_600).job_id
         client.schedules.put("tick", "ticks", every_s=1)
         site.wait_backed_up()
     files = set((site.folder / "backup").glob("*/bases/*/*"))
 
     by_ms = offset_ms(error)
-    if when == "running":
+    if when != "boot":
         site.set_clocks(by_ms)
         site.wait_settled(by_ms)
-    else:
+    if when != "running":
         site.stop()
         site.set_clocks(by_ms)
         if error == "1970":
@@ -184,15 +185,17 @@ def test_a_clock_that_was_wrong_deletes_nothing_and_is_reported_if_schedules_sta
         assert events.status == 200 and {done, dead} <= {event["data"]["job_id"] for event in events.body["events"]}
         assert files and all(path.exists() for path in files)
 
-        if by_ms > 0:
-            assert "a clock was ahead" in site.problems()["data-ahead"] and "data-ahead" in site.warnings()
-            assert "data-ahead" in [problem["code"] for problem in site.get("/v1/overview")["trouble"]]
-            (run,) = client.jobs.list(schedule="tick", status="SCHEDULED")
-            assert "a clock was ahead" in site.call("jobs", "why", run.job_id, "--url", site.url)[1]
-        else:
-            since = format_instant(now_ms())
-            wait_until(lambda: http.call("GET", f"/v1/jobs?schedule=tick&status=QUEUED&from={since}").body["jobs"], timeout_s=60)
-            assert "data-ahead" not in site.problems()
+        since = format_instant(now_ms())
+        path = f"/v1/jobs?schedule=tick&status=QUEUED&from={since}"
+        for run in wait_until(lambda: http.call("GET", path).body["jobs"], timeout_s=60):
+            assert parse_instant(run["scheduled_for"]) <= now_ms()
+        new = client.jobs.create("later", delay_s=3_600)
+        assert parse_instant(since) - 1_000 <= new.created_at.timestamp() * 1_000 <= now_ms()
+        wait_until(lambda: "data-ahead" not in site.problems() | site.warnings(), timeout_s=60, every_s=0.5)
+        assert not client.claim("later") and client.jobs.get(tomorrow).status == "SCHEDULED"
+        assert ("rewind_began" in "".join(node.log() for node in site.cluster.nodes.values())) == (by_ms > 0)
+    later_ms = site.wait_backed_up()
+    later_timeline = site.get("/v1/backups/continuous")["timeline"]
 
     site.stop()
     restored = site.restore(noted_ms)
@@ -200,6 +203,9 @@ def test_a_clock_that_was_wrong_deletes_nothing_and_is_reported_if_schedules_sta
         assert "choose one with --timeline" in restored
         restored = site.restore(noted_ms, "--timeline", timeline)
     assert restored == {done: "SUCCEEDED", dead: "DEAD", waiting: "SCHEDULED"}
+    restored = site.restore(later_ms, "--timeline", later_timeline, "--json")
+    expected = {done: "SUCCEEDED", dead: "DEAD", waiting: "CANCELLED", tomorrow: "SCHEDULED", new.job_id: "SCHEDULED"}
+    assert expected.items() <= restored.items()
 
 
 def test_one_clock_of_three_that_is_ahead_is_reported_and_an_ordinary_correction_or_restart_is_not(open_site):
@@ -212,7 +218,7 @@ def test_one_clock_of_three_that_is_ahead_is_reported_and_an_ordinary_correction
     site.cluster.wait("the clocks agree", lambda: site.get("/v1/cluster") and "clock-off" not in site.warnings(), 120, pause_s=0.2)
     assert "data-ahead" not in site.warnings()
     logs = "".join(node.log() for node in site.cluster.nodes.values())
-    assert [event for event in ("backup_timeline_switched", "clock_unset") if event in logs] == []
+    assert [event for event in ("rewind_began", "backup_timeline_switched", "clock_unset") if event in logs] == []
 
     site.set_clocks(365 * DAY_MS, ["n3"])
     site.cluster.wait("the clock is reported", lambda: "ahead" in site.warnings().get("clock-off", {}).get("detail", ""), 120, pause_s=0.2)

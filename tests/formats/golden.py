@@ -25,6 +25,7 @@ from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkCursorRow, SinkRow
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph
+from wheelsched.model.rewinds import OTHER_ROWS
 from wheelsched.model.rows import (
     GroupState,
     JobSpec,
@@ -151,6 +152,7 @@ class Writer:
             self._fail_with_children()
             self._succeed_with_blobs()
             self._follow_queue_and_function()
+            self._rewind()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -446,6 +448,38 @@ class Writer:
             self._run(job_id, Outcome.SUCCEEDED)
         self.enter(DATA, c.PurgeFinishedJobs("a", "invoice", Status.SUCCEEDED, self._now_ms + 1), backfill)
         self.enter(DATA, msgspec.structs.replace(backfill, again=True))
+
+    def _rewind(self) -> None:
+        """Work for a while under a clock that is a year ahead, and then rewind both groups."""
+        leap_ms = self._now_ms
+        definition = Definition(b"w" * 16, "a", "wrong", "wrong", every_ms=MINUTE_MS, anchor_ms=0, spec=encode_spec(JobSpec()))
+        self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence(leap_ms + MINUTE_MS)))
+        self._now_ms = wrong_ms = leap_ms + 365 * DAY_MS
+        at_ms, missed = leap_ms + MINUTE_MS, [(leap_ms + 2 * MINUTE_MS, wrong_ms - 2 * MINUTE_MS, 500_000, 5)]
+        runs, following = [(wrong_ms - MINUTE_MS, ""), (wrong_ms, "")], NextOccurrence(wrong_ms + MINUTE_MS)
+        self.enter(DATA, c.ProcessOccurrence("a", "wrong", 1, at_ms, following, runs, True, 5, missed, wrong_ms), c.Fire(wrong_ms))
+        acknowledged, plain = (job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "wrong")
+        token = self._start(acknowledged)
+        self.enter(DATA, c.Acknowledge(*token), c.Complete(*token, Outcome.SUCCEEDED, 0))
+        self._run(plain, Outcome.SUCCEEDED)
+        self.enter(META, c.PauseQueue("a", "wrong", True, author=self._author(), for_ms=MINUTE_MS))
+        for _ in range(100):
+            self._now_ms += self._rng.choice((0, 5, 1_000))
+            draw = self._rng.choice((self._creates, self._creates_with_keys, self._claim, self._ends, self._change))
+            self.enter(DATA, *draw(), c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
+        self._now_ms -= 365 * DAY_MS
+        for group in (DATA, META):
+            self.enter(group, c.BeginRewind(self._now_ms, leap_ms))
+        job_ids = [key[2:] for key, _ in self.replica.store.scan(keys.STATE, b"", b"", 100_000)]
+        for start in range(0, len(job_ids), 200):
+            self.enter(DATA, c.RewindJobs(job_ids[start : start + 200]))
+        course = self._course("wrong")
+        assert course is not None
+        skips = [(keys.skip_key(DATA, definition.schedule_id, missed[0][0], 1), None)]
+        self.enter(DATA, c.RewindSchedule("a", "wrong", 1, course.decided_ms, leap_ms, 0, NextOccurrence(at_ms), skips))
+        for group in (DATA, META):
+            self.enter(group, c.AdvanceRewind(1, OTHER_ROWS), *[c.RewindOtherRows(100)] * 4)
+            self.enter(group, c.EndRewind(1))
 
     def _fail_with_children(self) -> None:
         """Let a parent die of its child, and redrive it before and after the child."""

@@ -260,7 +260,7 @@ class VirtualNode(Machine):
             on_lead=partial(self._on_lead, node),
             on_follow=partial(self._on_follow, node),
             on_replaced=node.on_replaced,
-            before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
+            before_entries=node.on_entries_due,
             accepts_vote=guard.accepts_vote,
             doubt_ms=node.doubt_ms,
             settings=self.cluster.replica_settings,

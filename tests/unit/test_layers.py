@@ -24,7 +24,7 @@ LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runti
 SUBLAYERS = {
     "cli": ("check demo programs", "importing", "."),
     "api": (".", "handlers", "codec", "context console"),
-    "services": ("backup diagnostics events", ". blobs broadcasts callbacks format0 tenants"),
+    "services": ("backup diagnostics events rewind", ". blobs broadcasts callbacks format0 tenants"),
     "scheduler": (
         "remote",
         ".",
@@ -47,7 +47,7 @@ SUBLAYERS = {
 # worker imports it by name, possibly after an upgrade.
 WORKER_SHARED = {"worker.outcomes", "worker.handover"}
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
-FOLDERS = {("executor", "connections"), ("engine", "schedules"), ("cli", "processes")}
+FOLDERS = {("executor", "connections"), ("engine", "schedules"), ("engine", "rewind"), ("cli", "processes")}
 SDK = ("client", "leasing", "worker", "celery", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {

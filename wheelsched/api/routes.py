@@ -84,6 +84,8 @@ from wheelsched.core.schemas.cluster import (
     PromotionInfo,
     PromotionRequest,
     Ready,
+    RewindInfo,
+    RewindRequest,
     Transferring,
 )
 from wheelsched.core.schemas.compaction import CompactionInfo, CompactionList
@@ -838,6 +840,12 @@ ROUTES: Final = (
           description="A planned promotion needs the active side, and loses nothing. With `force`, it works without that side, but loses "
                       "the writes that the standby nodes have not received. An unsafe promotion gets 400 and changes nothing. After 503 "
                       "or 504, repeat the request."),
+    Route(method="POST", path="/v1/cluster:rewind", scope=_ADMIN, level=_CLUSTER,
+          handler=cluster.rewind, tag="cluster", operation_id="cluster_rewind", since=8,
+          summary="Confirm that the nodes' clocks are right, and set back the time of data that is ahead of them.", body=RewindRequest,
+          body_optional=True, responses={200: RewindInfo}, errors=(413, 415),
+          description="A cluster does this by itself once a clock that it saw leap ahead has been corrected. If the clocks are behind "
+                      "instead, a rewind starts jobs early and can repeat runs."),
     Route(method="POST", path="/v1/cluster:compact", scope=_ADMIN, level=_CLUSTER,
           handler=cluster.compact, tag="cluster", operation_id="cluster_compact",
           summary="Start removing deleted data from every node's disk, one node at a time.", body=Nothing, body_optional=True,

@@ -15,6 +15,7 @@ from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
+from wheelsched.cli.rewind import rewind
 from wheelsched.cli.stop_blockers import stop_blockers
 from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -45,6 +46,7 @@ def cluster() -> None:
 
 
 cluster.add_command(compact)
+cluster.add_command(rewind)
 
 
 @cluster.command()

@@ -171,7 +171,7 @@ _ROWS: Final = (
     ),
     ProblemKind(
         "data-ahead", OVERVIEW | WARNINGS, AT_ONCE, LEADERS,
-        "The stored data is dated more than a minute in the future, because a clock was ahead or is now behind. Schedules may not run.",
+        "The stored data is dated more than a minute in the future, because the clock is behind or a rewind needs confirming.",
         "docs/runbooks.md#wheelscheddataahead", severity="error", alerts=("WheelschedDataAhead",), hidden_by_missing_node="nowhere",
     ),
     ProblemKind(

@@ -51,6 +51,7 @@ from wheelsched.model.commands import (
     SucceedWithBlob,
 )
 from wheelsched.model.fan_out import link_of
+from wheelsched.model.idempotency import kept_for_its_occurrence
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_attempt, decode_spec, done_key_of, encode_row, split_job
 from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
@@ -155,6 +156,8 @@ def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
     if before.outcome == ACKNOWLEDGED:
         return Reply(state=before, replayed=True)
     after = replace(before, outcome=ACKNOWLEDGED)
+    if before.run is not None and before.run.scheduled_for_ms >= 0 and context.group_state.format >= 8:
+        after = kept_for_its_occurrence(after)
     context.txn.put_state(after.job_id, after)  # nothing in the leader's memory depends on the mark
     return Reply(state=after)
 
@@ -390,6 +393,7 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int, error: bytes
         updated_at_ms=context.time_ms,
         start_deadline_ms=-1,
     )
+    after = context.delayed(after, context.stamp_ms)
     context.mark_held(before, after)
     context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=Status.RETRYING, detail="snoozed", error=error)
     context.change("release", before, after)
@@ -464,7 +468,7 @@ def _end_attempt(
         if (cancelled := _end_if_replaced(context, before, outcome, error)) is not None:
             return cancelled
         due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms, period_left_ms))
-        after = replace(before, status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
+        after = replace(context.delayed(before, context.stamp_ms), status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
         context.wants_fire |= retry_after_ms == 0  # so that the claim which reported this result can get the job again at once
         context.record_attempt(cause, before, after, outcome=outcome, seen=Status.RETRYING, error=error)

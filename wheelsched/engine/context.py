@@ -69,7 +69,7 @@ class ApplyContext:
     """The state of one log entry while it is being applied. Every rule receives it.
 
     `stamp_ms`: the entry's timestamp ("stamp"), which is the leader's clock when it proposed the entry. It decides what is due.
-    `time_ms`: the group's highest timestamp so far. It never goes back, and is the time that rows and events record.
+    `time_ms`: the group's highest timestamp so far, which rows and events record. Only a rewind sets it back.
     `expiry_ms`: the earlier of the stamp and the leader's trusted time. Whatever is deleted by age goes by it.
     `latest_ms`: the later of the two. A token stops working by it, and a period of keeping counts from it.
     """
@@ -204,6 +204,13 @@ class ApplyContext:
         if due_at_ms <= self.stamp_ms:
             return self.stamp_ms, False
         return due_at_ms, due_at_ms <= self.group_state.watermark_ms
+
+    def delayed(self, job: JobState, from_ms: int) -> JobState:
+        """Return a waiting job's state with a record of the stamp from which its due time counts, or of none if `from_ms` is 0.
+
+        A rewind moves a delay that began under a wrong clock, but keeps a time that the caller gave.
+        """
+        return replace(job, lease_expires_at_ms=-from_ms) if self.group_state.format >= 8 else job
 
     def change(self, cause: str, before: JobState | None, after: JobState) -> None:
         """Store a job's new state, update its queue's counts and emit a `JobsChanged` effect. `before` is None for a new job.
@@ -384,7 +391,7 @@ class ApplyContext:
         """
         fire_at_ms, held = self.settle_due(due_at_ms)
         return replace(
-            before,
+            self.delayed(before, self.stamp_ms),
             status=SCHEDULED,
             version=before.version + 1,
             fire_at_ms=fire_at_ms,

@@ -8,7 +8,7 @@ from wheelsched.engine.transaction import StateReader, Transaction
 from wheelsched.model import keys
 from wheelsched.model.deleted_runs import deleted_among, note_deleted
 from wheelsched.model.rows import JobState, decode_definition, decode_skip
-from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, SkipRow
+from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, ScheduleRunCause, SkipRow
 
 
 def on_delete(txn: Transaction, job: JobState) -> None:
@@ -19,6 +19,12 @@ def on_delete(txn: Transaction, job: JobState) -> None:
     course = txn.course(job.tenant, run.schedule)
     if course is None or course.schedule_id != run.schedule_id:
         return
+    if (
+        job.first_started_at_ms
+        and run.scheduled_for_ms > max(course.decided_ms, job.finished_at_ms)
+        and run.cause != ScheduleRunCause.BACKFILL
+    ):
+        return  # it ran under a wrong clock, and the schedule has been rewound since
 
     def definition() -> Definition:
         row = txn.get(keys.SCHEDULES, keys.definition_key(txn.group, job.tenant, run.schedule))

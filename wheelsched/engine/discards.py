@@ -34,7 +34,7 @@ def discard_job(context: ApplyContext, job: JobState, actor: str) -> None:
     """
     done = context.take_done(job)
     if context.group_state.format >= 8:
-        for task in list(_task_jobs(context, job, done.job)) if is_flow(job) else ():
+        for task in list(task_jobs(context, job, done.job)) if is_flow(job) else ():
             discard_job(context, task, actor)
         if link_of(job).stage and fan_out_index.request_discard(context.txn, job, context.last_serial(job), actor):
             context.effects.append(ParentCancelled())
@@ -53,7 +53,7 @@ def discard_job(context: ApplyContext, job: JobState, actor: str) -> None:
         context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(FinishedJobRow(tombstone, b"")))
 
 
-def _task_jobs(context: ApplyContext, flow: JobState, job_row: bytes) -> Iterator[JobState]:
+def task_jobs(context: ApplyContext, flow: JobState, job_row: bytes) -> Iterator[JobState]:
     """Yield the finished jobs of a flow's tasks. The flow's row names only each task's latest job, so the earlier ids are derived again."""
     graph = decode_graph(decode_spec(split_job(job_row)[0]).graph)
     row = flow_row(flow, graph, context.txn.get(keys.SCHEDULES, flow_key(context.group, flow.job_id)))

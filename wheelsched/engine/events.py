@@ -33,6 +33,8 @@ from wheelsched.model.events import (
     decode,
     decode_sink,
     encode,
+    feed_time_at,
+    feed_time_now,
     key_of,
     name_in,
 )
@@ -99,7 +101,7 @@ def _append(context: ApplyContext, tenant: str, row: EventFeedRow, event_count: 
             _append(context, tenant, part, len(part.states))
         return
     group.event_count += event_count
-    context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), data)
+    context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(feed_time_now(group), group.event_count), data)
 
 
 def _split(row: EventFeedRow, size: int) -> Iterator[EventFeedRow]:
@@ -140,11 +142,11 @@ def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
 
     Store the position of the last deleted event, so that a reader with an older cursor can be told that it missed events.
     """
-    txn = context.txn
+    txn, before = context.txn, feed_time_at(context.group_state, command.before_ms)
     for tenant in command.tenants:
         prefix, mark_key = key_of(context.group, EVENTS, tenant), key_of(context.group, TRIMMED, tenant)
         mark = txn.get(keys.META, mark_key) or b""
-        for last in txn.newest(keys.META, prefix + mark, 1, end=prefix + POSITION.pack(command.before_ms, 0)):
+        for last in txn.newest(keys.META, prefix + mark, 1, end=prefix + POSITION.pack(before, 0)):
             txn.delete_range(keys.META, prefix + mark, last + b"\0")
             txn.put(keys.META, mark_key, last[len(prefix) :])
     return Reply()

@@ -25,6 +25,8 @@ def raise_format(context: ApplyContext, command: RaiseFormat) -> Reply:
             return Reply(refusal="version-mismatch", detail="the cluster's members changed after they were asked for their formats")
         context.effects.append(FormatRaised())
     state.format = command.format
+    if state.format == 8:
+        state.unrecorded_fencing = state.fencing
     if state.format >= 3 and state.fencing >= FENCING_GAP:
         follow_clock(state, context.stamp_ms)  # a group that was restored in format 1 has not done so yet
     return Reply()

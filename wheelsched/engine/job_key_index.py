@@ -126,13 +126,15 @@ class JobKeyIndexUpdater:
         if last_start is not None and last_start[0] == job.job_id:
             self._row_to_change(job).last_start = None
 
+    def row_to_change(self, digest: bytes) -> JobKeySummary:
+        self._changed[digest] = None
+        return self.row(digest)
+
     def _row_of(self, job: JobState) -> JobKeySummary:
         return self.row(key_digest(job.tenant, job.queue, job.job_key))
 
     def _row_to_change(self, job: JobState) -> JobKeySummary:
-        digest = key_digest(job.tenant, job.queue, job.job_key)
-        self._changed[digest] = None
-        return self.row(digest)
+        return self.row_to_change(key_digest(job.tenant, job.queue, job.job_key))
 
     def finish(self) -> None:
         """Write the summary rows of the job keys that changed. Call this once, at the end of the log entry."""

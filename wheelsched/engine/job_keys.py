@@ -23,7 +23,7 @@ from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
 from wheelsched.model.job_keys import JobKeySummary, OnConflict, run_of_key
-from wheelsched.model.rows import JobState, decode_spec, split_job, task_of
+from wheelsched.model.rows import JobState, decode_spec, delay_from_ms, split_job, task_of
 from wheelsched.model.states import Status
 
 # `keep` looks at this many of the newest jobs that conflict. If all of them are being cancelled, it creates a job.
@@ -65,7 +65,7 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
         state = _at_time_of(context, state, waiting)
     first_request_ms = _first_request_ms(context, row, waiting) if command.max_delay_ms >= 0 else 0
     if first_request_ms and (latest_ms := first_request_ms + command.max_delay_ms) < state.fire_at_ms:
-        state = _due_at(context, state, latest_ms, min(state.run_at_ms, latest_ms))
+        state = _due_at(context, state, latest_ms, min(state.run_at_ms, latest_ms), first_request_ms)
     has_inherited_time = state is not at_own_time
     # A spread relieves the quota in an ordered queue too, although a key's jobs become due together there. They start one at a time.
     if refusal := jobs.count_in_minute(context, command, state if has_inherited_time else unordered):
@@ -147,7 +147,7 @@ def _at_time_of(context: ApplyContext, state: JobState, replaced: list[JobState]
     return _due_at(context, state, *min((_inherited_times(context, state, job) for job in replaced), key=itemgetter(0)))
 
 
-def _due_at(context: ApplyContext, state: JobState, fire_at_ms: int, run_at_ms: int) -> JobState:
+def _due_at(context: ApplyContext, state: JobState, fire_at_ms: int, run_at_ms: int, from_ms: int) -> JobState:
     """Return a new job's state with a due time that it takes over from the jobs that it replaces.
 
     The time is used even if it has passed, so that the new job takes the old one's place in the queue. From format 3 on, the start
@@ -159,20 +159,22 @@ def _due_at(context: ApplyContext, state: JobState, fire_at_ms: int, run_at_ms: 
     if deadline_ms >= 0 and context.group_state.format >= 3:
         requested_ms = min(context.stamp_ms, state.fire_at_ms) if context.group_state.format >= 4 else context.stamp_ms
         deadline_ms += max(requested_ms - fire_at_ms, 0)
-    return replace(state, run_at_ms=run_at_ms, fire_at_ms=fire_at_ms, held=held, start_deadline_ms=deadline_ms)
+    return replace(context.delayed(state, from_ms), run_at_ms=run_at_ms, fire_at_ms=fire_at_ms, held=held, start_deadline_ms=deadline_ms)
 
 
-def _inherited_times(context: ApplyContext, state: JobState, replaced: JobState) -> tuple[int, int]:
-    """Return the `(fire_at_ms, run_at_ms)` that a replaced job passes on to the new job `state`.
+def _inherited_times(context: ApplyContext, state: JobState, replaced: JobState) -> tuple[int, int, int]:
+    """Return the `fire_at_ms`, `run_at_ms` and `delay_from_ms` that a replaced job passes on to the new job `state`.
 
     A job that has already run has used its own time. The new job then waits for both that job's backoff and its own delay. It starts again
     at attempt 1, so the backoff alone would stay short however long the handler keeps failing.
     """
+    from_ms = replaced.run_at_ms if replaced.run_at_ms == replaced.created_at_ms else delay_from_ms(replaced)
     if is_open_parent(replaced):
-        return replaced.run_at_ms, replaced.run_at_ms  # its `fire_at` is the deadline for closing it
+        return replaced.run_at_ms, replaced.run_at_ms, from_ms  # its `fire_at` is the deadline for closing it
     if replaced.status != RETRYING or context.group_state.format < 3:
-        return replaced.fire_at_ms, replaced.run_at_ms
-    return max((replaced.next_attempt_at_ms, replaced.next_attempt_at_ms), (state.fire_at_ms, state.run_at_ms))
+        return replaced.fire_at_ms, replaced.run_at_ms, from_ms
+    retry = replaced.next_attempt_at_ms, replaced.next_attempt_at_ms, delay_from_ms(replaced)
+    return max(retry, (state.fire_at_ms, state.run_at_ms, delay_from_ms(state)))
 
 
 def _too_many(count: int) -> Reply:

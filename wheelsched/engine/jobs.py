@@ -94,6 +94,8 @@ def first_state(context: ApplyContext, command: Create) -> JobState:
     if command.spread_ms > 0:
         base_ms += spread_hash(command.job_id) % command.spread_ms
     state = context.new_job(command, base_ms)
+    if command.run_at_ms == -1 and (command.delay_ms or command.spread_ms):
+        state = context.delayed(state, context.stamp_ms)
     if _is_backdated(command):
         return replace(state, fire_at_ms=placed(command.job_id, base_ms, command.window_ms)[1])
     if is_repeatable(command) and (requested_ms := placed(command.job_id, base_ms, command.window_ms)[1]) < state.fire_at_ms:
@@ -256,6 +258,8 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
         run_at_ms = context.stamp_ms + command.delay_ms
     elif new_spec.window_ms == spec.window_ms:
         return after
+    if run_at_ms != before.run_at_ms:
+        after = context.delayed(after, context.stamp_ms if command.run_at_ms == -1 else 0)
     lane, fire_at_ms = placed(before.job_id, run_at_ms, new_spec.window_ms)
     fire_at_ms, held = context.settle_due(fire_at_ms)
     return replace(after, lane=lane, fire_at_ms=fire_at_ms, held=held, run_at_ms=run_at_ms)
@@ -381,7 +385,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         return Reply(state=before, replayed=True)
     if before.status != DEAD:
         return finished(before, "redriven")
-    if context.group_state.format >= 8 and (refusal := _refuse_cancelled_work(context, before)) is not None:
+    if context.group_state.format >= 8 and (refusal := refuse_cancelled_work(context, before)) is not None:
         return refusal
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
@@ -403,7 +407,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
-def _refuse_cancelled_work(context: ApplyContext, job: JobState) -> Reply | None:
+def refuse_cancelled_work(context: ApplyContext, job: JobState) -> Reply | None:
     """Return a rejection if redriving this job would continue a flow or a fan-out that has been cancelled, or None."""
     if job.run is None:
         return None

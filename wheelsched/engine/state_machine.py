@@ -27,6 +27,7 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     purge,
     queues,
     replicated_blobs,
+    rewind,
     schedules,
     signing,
     tenants,
@@ -75,6 +76,9 @@ class GroupStateMachine:
         commands = entry.commands
         replies: list[Reply] = []
         is_read = False
+        if state.rewinding is not None:
+            is_read = True  # too late to read ahead
+            rewind.correct_first(context, commands)
         while (start := len(replies)) < len(commands):
             if made := fast_path.apply_batch(context, commands, start):
                 replies += made
@@ -98,6 +102,8 @@ class GroupStateMachine:
 
 def _run_ended(context: ApplyContext, state: JobState) -> None:
     assert state.run is not None
+    if context.group_state.rewinding is not None:
+        rewind.correct_owners(context, state)
     if state.run.flow_run:
         flows.task_ended(context, state)
     else:

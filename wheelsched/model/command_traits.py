@@ -12,6 +12,7 @@ ONE_JOB: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.one
 NEEDS_LEASE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.needs_lease)
 NEW_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.new_work)
 CONSTANT_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.constant_work)
+OWN_ENTRY: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.own_entry)
 FORMAT_GATED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.since > OLDEST_SERVED)
 _SAFE_TO_REPEAT: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.repeat is RepeatSafety.SAFE)
 _ALWAYS_DUE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.ALWAYS)

@@ -20,7 +20,7 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.events import QueueTroubleRow, SinkCursorRow, SinkRow
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import NextOccurrence, SuccessorOccurrence
+from wheelsched.model.schedules import NextOccurrence, SkipRow, SuccessorOccurrence
 from wheelsched.model.tenants import TenantRow
 
 
@@ -58,6 +58,7 @@ class CommandTraits:
     `needs_lease`: the command is based on the leader's own clock and memory, so it is accepted only while the leader lease is valid.
     `new_work`: the command adds jobs or schedules. An overloaded node rejects such commands first.
     `constant_work`: the command touches only a few rows, whatever the state is.
+    `own_entry`: the leader reloads the group after the command, so it must be alone in its entry. `MultiRaft.propose_first` sees to that.
     `since`: the data format that introduced the command. It is rejected as unavailable until its group has switched to that format. The
         commands of format 2 leave this out and check the format themselves, because their replies differ.
 
@@ -71,6 +72,7 @@ class CommandTraits:
     needs_lease: bool = False
     new_work: bool = False
     constant_work: bool = False
+    own_entry: bool = False
     since: int = 1
 
     def __call__(self, kind: _Kind) -> _Kind:
@@ -689,6 +691,67 @@ class RaiseFormat(Command, frozen=True, tag="format"):
 
     format: int
     if_version: int = 0
+
+
+@traits(RepeatSafety.SAFE, constant_work=True, own_entry=True, since=8)
+class BeginRewind(Command, frozen=True, tag="rewind"):
+    """Set the group's time back to the entry's timestamp, because a clock was ahead.
+
+    `now_ms`: the clock reading that the leader judged to be right. The command does nothing if the clock has stepped since.
+    `leap_ms`: the true time at which the clock went wrong, or 0 if that is unknown.
+    """
+
+    now_ms: int
+    leap_ms: int = 0
+
+
+@traits(RepeatSafety.SAFE, since=8)
+class RewindJobs(Command, frozen=True, tag="rewind-jobs"):
+    """Correct what a wrong clock has done to these jobs. `work` is the leader's estimate of the cost, in jobs."""
+
+    job_ids: list[bytes]
+    work: int = 0
+
+
+@traits(RepeatSafety.SAFE, since=8)
+class RewindSchedule(Command, frozen=True, tag="rewind-schedule"):
+    """Make a schedule continue after `after_ms`, with the occurrence `next`. `RewindJobs` must have visited its runs.
+
+    `version`, `decided_ms`: the schedule as the leader read it. The command is rejected if either has changed.
+    `skips`: the keys of the skip rows that reach beyond `after_ms`, each with the part that remains, if any.
+    """
+
+    tenant: str
+    name: str
+    version: int
+    decided_ms: int
+    after_ms: int
+    anchor_ms: int
+    next: NextOccurrence
+    skips: list[tuple[bytes, SkipRow | None]] = []
+
+
+@traits(RepeatSafety.SAFE, since=8)
+class RewindOtherRows(Command, frozen=True, tag="rewind-rows"):
+    """Correct the next `limit` rows of settings, rate limits and the audit log. The reply's `cursor` is empty at the end."""
+
+    limit: int
+
+
+@traits(RepeatSafety.SAFE, constant_work=True, since=8)
+class AdvanceRewind(Command, frozen=True, tag="rewind-cursor"):
+    """Record how far the rewind with this `number` has got, so that a new leader can continue."""
+
+    number: int
+    stage: int
+    cursor: bytes = b""
+
+
+@traits(RepeatSafety.SAFE, constant_work=True, own_entry=True, since=8)
+class EndRewind(Command, frozen=True, tag="rewind-end"):
+    """Record that the rewind with this `number` has corrected every row."""
+
+    number: int
 
 
 @traits(RepeatSafety.SAFE, constant_work=True)

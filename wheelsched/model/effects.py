@@ -45,6 +45,10 @@ class WatermarkAdvanced(msgspec.Struct, frozen=True, gc=False):
     watermark_ms: int
 
 
+class RewindChanged(msgspec.Struct, frozen=True, gc=False):
+    """A rewind began or ended, so the group's leader must load its jobs again. The log entry has no other effect."""
+
+
 class QueueChanged(msgspec.Struct, frozen=True, gc=False):
     """A queue's settings changed in the meta group."""
 
@@ -136,6 +140,7 @@ class SinkChanged(msgspec.Struct, frozen=True, gc=False):
 Effect = (
     JobsChanged
     | WatermarkAdvanced
+    | RewindChanged
     | QueueChanged
     | QueueDropped
     | ScheduleChanged

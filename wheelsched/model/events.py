@@ -22,11 +22,13 @@ from typing import Final
 import msgspec
 
 from wheelsched.model.keys import META_GROUP, group_prefix
-from wheelsched.model.rows import AttemptRow, JobState
+from wheelsched.model.rows import AttemptRow, GroupState, JobState
 
-# An event's position in its group: (time in ms, sequence number). Neither ever decreases, so a position can also be found by time.
+# An event's position in its group: (feed time, sequence number). Neither ever decreases, so a position can also be found by time. The
+# feed time is the time in milliseconds, with the number of the group's rewinds above it.
 Position = tuple[int, int]
 POSITION: Final = struct.Struct(">QQ")
+FEED_TIME_BITS: Final = 48
 
 EVENTS, TRIMMED, PROGRESS, TROUBLE, SINKS = b"e", b"E", b"K", b"u", b"k"
 # From format 2 on, an entry's events are cut into rows of at most this size, so that a row fits a snapshot chunk and is cheap to read.
@@ -108,6 +110,29 @@ def key_of(group: int, letter: bytes, *names: str) -> bytes:
 def name_in(key: bytes, index: int) -> str:
     """Return the name at `index` in a key from `key_of`. Index 0 is the tenant."""
     return key[3:].split(b"\0")[index].decode()
+
+
+def feed_time_now(state: GroupState) -> int:
+    return state.rewind_count << FEED_TIME_BITS | state.time_ms
+
+
+def feed_time_at(state: GroupState, at_ms: int) -> int:
+    """Return the feed time at the true time `at_ms`. Events from before a rewind count as earlier than it, whatever their date."""
+    later_count = sum(to_ms > at_ms for to_ms in state.rewound_to_ms)
+    if later_count == len(state.rewound_to_ms) < state.rewind_count:
+        return 0  # it lies among the rewinds that the group has forgotten
+    return (state.rewind_count - later_count) << FEED_TIME_BITS | min(at_ms, (1 << FEED_TIME_BITS) - 1)
+
+
+def date_ms(feed_time: int) -> int:
+    """Return the time that the clock showed at a feed time."""
+    return feed_time & (1 << FEED_TIME_BITS) - 1
+
+
+def true_date_ms(state: GroupState, feed_time: int) -> int:
+    """Return the time that the clock showed at a feed time, or that of the next rewind if that is earlier."""
+    later_count = state.rewind_count - (feed_time >> FEED_TIME_BITS)
+    return min([date_ms(feed_time), *(state.rewound_to_ms[-later_count:] if later_count > 0 else ())])
 
 
 def position_in(key: bytes) -> Position:

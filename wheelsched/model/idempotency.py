@@ -50,3 +50,9 @@ def kept_at_least_until(job: JobState, until_ms: int) -> JobState:
         return job
     fingerprint = job.fingerprint[:_DIGEST_BYTES] + _EXTENDED_MARK if is_short_lived(job.fingerprint) else job.fingerprint
     return replace(job, fingerprint=fingerprint, keep_until_ms=until_ms)
+
+
+def kept_for_its_occurrence(run: JobState) -> JobState:
+    """Return a schedule's run or its task, kept until the time of its occurrence, so that even a rewind does not repeat it (format 8)."""
+    assert run.run is not None
+    return kept_at_least_until(run, run.run.scheduled_for_ms)

@@ -18,6 +18,7 @@ from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LATE_AFTER_MS_DEFAUL
 from wheelsched.model import keys
 from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.rewinds import Rewinding
 from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
 
@@ -88,7 +89,9 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempt_base: int = 0  # attempts before the last redrive: max_attempts counts from here
     fencing: int = 0  # the fencing token of the current or last attempt
     lease_ms: int = 0
-    lease_expires_at_ms: int = 0  # as granted at the claim; heartbeats move it in the leader's memory only
+    # As granted at the claim; heartbeats move it in the leader's memory only. A waiting job has no lease, so from format 8 on a negative
+    # value says when its delay began (`delay_from_ms`). A field of its own would make every job larger.
+    lease_expires_at_ms: int = 0
     next_attempt_at_ms: int = 0
     first_started_at_ms: int = 0
     started_at_ms: int = 0  # when the current or last attempt started
@@ -227,7 +230,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
 
     applied_index: int = 0
     applied_term: int = 0
-    time_ms: int = 0  # the highest stamp so far; used for timestamps, never to decide what is due
+    time_ms: int = 0  # the highest stamp since the last rewind; used for timestamps, never to decide what is due
     watermark_ms: int = 0  # jobs that are due at or before this time have fired, unless they are held
     fencing: int = 0  # the last fencing token issued
     # A checksum of what the entries after index `digest_from` wrote. If that is -1 the checksum is incomplete, because a release without
@@ -242,6 +245,16 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     format: int = 1  # the format of the group's rows and rules (model/formats.py)
     is_just_restored: bool = False  # the next entry raises `fencing` (engine/restore_fencing_tokens.py); since format 3
     trusted_ms: int = 0  # the leader's trusted time at the last entry, or 0 if that is about `time_ms`; since format 8
+    # The rest is for rewinds (`rewinds.py`), since format 8.
+    unrecorded_fencing: int = 0  # attempts up to this token left no record of whether they were acknowledged
+    rewind_count: int = 0
+    rewound_to_ms: tuple[int, ...] = ()  # the times to which the latest rewinds went back, oldest first
+    rewinding: Rewinding | None = None
+
+    @property
+    def fired_ms(self) -> int:
+        """The time up to which jobs may have started. That is the watermark, or during a rewind the one from before it."""
+        return self.watermark_ms if self.rewinding is None else max(self.watermark_ms, self.rewinding.watermark_ms)
 
 
 # (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`. From format 3 on, a
@@ -518,6 +531,11 @@ def idempotency_instant_ms(state: JobState) -> int:
     It stays the same across retries, redrives and restores.
     """
     return state.key_at_ms or state.fire_at_ms
+
+
+def delay_from_ms(job: JobState) -> int:
+    """Return the stamp from which a waiting job's delay or backoff counts, or 0 if it has none or is older than format 8."""
+    return max(-job.lease_expires_at_ms, 0)
 
 
 def run_instant_ms(state: JobState) -> int:

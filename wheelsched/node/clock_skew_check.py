@@ -61,6 +61,10 @@ class ClockSkewMonitor:
             event = "clock_off" if is_off else "clock_agrees"
             log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
 
+    def is_confirmed(self) -> bool:
+        """Return whether most of the cluster's clocks are known to agree with the time that this node uses."""
+        return self.offsets.is_confirmed(wall_ms=self.clock.wall_ms(), mono_ms=self.clock.mono_ms())
+
     def accepts_vote(self, peer: int) -> bool:
         """Return whether a peer's vote may help to elect this node, which it may once this node's clock cannot be ahead of the peer's."""
         compared = self._compare_first_clocks()

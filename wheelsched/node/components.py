@@ -19,7 +19,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.effects import Effect
+from wheelsched.model.effects import Effect, RewindChanged
 from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
@@ -31,6 +31,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.scheduler.claims.claim_on_create import Inboxes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_shares import LimitShareClient
@@ -74,6 +75,7 @@ from wheelsched.services.linked_jobs import LinkedJobs
 from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
+from wheelsched.services.rewind.service import RewindService
 from wheelsched.services.schedules import ScheduleService
 from wheelsched.services.storage_owner import DataIdentity
 from wheelsched.services.tenants.audit import AuditLog
@@ -216,6 +218,7 @@ class NodeComponents:
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
+        self.rewinds = RewindService(store, replicas, leaders, dispatcher.timetable, clock, trusted_time, self._is_clock_confirmed)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
         self.give_back = attempts.give_back
         self.claim_receipts = ClaimReceipts(clock, attempts.give_back)
@@ -288,7 +291,7 @@ class NodeComponents:
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         self.broadcasts = BroadcastService(leaders, clock, rng)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_retention = EventFeedMaintenance(store, dispatcher, leaders, self.sinks, alerts, clock, keep_s=settings.feed.keep_s)
+        feed_retention = EventFeedMaintenance(store, dispatcher, leaders, self.feed, self.sinks, alerts, clock, keep_s=settings.feed.keep_s)
 
         self.continuous_backups = ContinuousBackupService(
             settings,
@@ -319,6 +322,7 @@ class NodeComponents:
             "cluster overview": self.cluster_overview.run,
             "lag": self.lag.run,
             "time zones": self.zones.run,
+            "rewinds": self.rewinds.run,
             "blobs": self.blobs.run,
             "backups": self.continuous_backups.run,
             "requested backups": self.detached_backups.run,
@@ -374,6 +378,9 @@ class NodeComponents:
     def _is_clock_off(self) -> bool:
         return (guard := self.clock_guard) is not None and (guard.is_off or bool(guard.lasting_leap_ms))
 
+    def _is_clock_confirmed(self) -> bool:
+        return self.clock_guard is None or self.clock_guard.is_confirmed()
+
     @property
     def clock_guard(self) -> ClockSkewMonitor | None:
         return None if self.network is None else self.network.clock_guard
@@ -390,11 +397,17 @@ class NodeComponents:
 
     # Callbacks from the Raft groups.
 
+    def on_entries_due(self, inboxes: Inboxes, stamp_ms: int) -> None:
+        self.rewinds.before_entries(stamp_ms)
+        self.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms)
+
     def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
         # Effects are ignored during log replay: no requests are served yet, and in-memory state is loaded from the rows afterwards.
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
+            if effects and type(effects[0]) is RewindChanged:
+                self.rewinds.wake()
             if self.feed_watcher.activity:
                 self.feed_watcher.on_effects(group, effects)
             if self.results.waiters:
@@ -419,6 +432,7 @@ class NodeComponents:
             self.zones.on_lead(group)
             self.sinks.on_lead(group)
         self.upgrade.wake()
+        self.rewinds.on_lead(group)
         self._on_leadership_changed()
 
     def on_follow(self, group: int) -> None:

@@ -131,6 +131,7 @@ class Node(NodeComponents):
         if self.network is None:
             self.upgrade.propose_single_node()
             await self.replicas.apply_alone()
+            await self.rewinds.begin_at_start()
         await self.dispatcher.load()
         log.info("node_loaded", entries_replayed=entries, timers=len(self.dispatcher.timers))
 

@@ -52,9 +52,12 @@ class VirtualTimeDriver:
         async with self._advancing:
             for at_ms in sorted({to_ms}.union(*(work.stops(to_ms) for work in self._timed))):
                 await self._go_to(clock, at_ms)
-            self._store.write({keys.RAFT_META: {CLOCK_KEY: clock.wall_ms().to_bytes(8, "big")}})
-            await self._store.sync()
+            await self._save(clock)
             return clock.wall_ms()
+
+    async def _save(self, clock: VirtualClock) -> None:
+        self._store.write({keys.RAFT_META: {CLOCK_KEY: clock.wall_ms().to_bytes(8, "big")}})
+        await self._store.sync()
 
     async def settle(self) -> None:
         """Run everything that is due at the virtual clock's current time."""
@@ -62,6 +65,7 @@ class VirtualTimeDriver:
         assert isinstance(clock, VirtualClock)
         async with self._advancing:
             await self._go_to(clock, clock.wall_ms())
+            await self._save(clock)  # `clock.start` may lie in the future
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
         """Advance the clock to `to_ms`, stopping to run the scheduler at each time at which it has work due.

@@ -23,7 +23,7 @@ _SHARE_LEFT_MAX: Final = 0.1
 class Leap(msgspec.Struct, frozen=True):
     """A step forward of the wall clock that has not been accepted as true.
 
-    `from_ms`: the trusted time at the leap.
+    `from_ms`: the trusted time at the leap, or 0 if the time went ahead gradually, as a virtual clock does.
     `to_ms`: the highest wall time seen under it.
     `is_corrected`: the clock has since stepped back by about as much, and is not behind. This tells a clock that was ahead from one that is
         an hour behind after a weekend's downtime.
@@ -126,7 +126,7 @@ class TrustedTime:
 
     def record_corrected_leap(self, to_ms: int) -> None:
         """Record that the data has run ahead to `to_ms` under a clock that is known to have been wrong, such as a virtual one."""
-        self._record.undone = Leap(self.now_ms(), to_ms)
+        self._record.undone = Leap(0, to_ms)
         self.save()
 
     def refresh(self, confirmed_ms: Callable[[], int]) -> None:

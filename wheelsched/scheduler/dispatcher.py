@@ -31,6 +31,7 @@ from wheelsched.model.effects import (
     QueueChanged,
     QueueDropped,
     RestoreHoldReleased,
+    RewindChanged,
     ScheduleChanged,
     StandbyNodesPromoted,
     WatermarkAdvanced,
@@ -166,6 +167,7 @@ class Dispatcher:
         self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
         self._load_began_ms: int | None = None  # None once the backlog is known to have been loaded and fired
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
+        self._rewinding: set[int] = set()  # the led groups that are being rewound
         self.queues: QueueRegistry = QueueRegistry(
             clock,
             settings.ready_queue_max,
@@ -231,6 +233,7 @@ class Dispatcher:
             led=self.led,
             horizon_ms=int(settings.horizon_s * 1000),
             watermark_ms=replicas.watermark_ms,
+            fired_ms=lambda group: replicas.group_state(group).fired_ms,
             on_ready=self._ready,
             on_rebuilt=self._on_rebuilt,
             on_timers=fire_wakeup.wake,
@@ -360,6 +363,7 @@ class Dispatcher:
         self._child_cancellations.begin(group)
         self.loader.start(group)
         self._load_began_ms = self._clock.wall_ms()
+        self._note_rewinding(group, self._replicas.group_state(group).rewinding is not None)
 
     def unlead(self, group: int) -> None:
         """Stop acting as a group's leader, and drop the group's in-memory state before returning."""
@@ -382,6 +386,25 @@ class Dispatcher:
         for queue in self._count_rows(group, -1):
             queue.forget_group(group, partitions)
         self.callbacks.targets.forget_parked(partitions)
+        self._note_rewinding(group, False)
+
+    def _load_again(self, group: int) -> None:
+        """Drop and reload a group whose rewind has begun or ended. Its leases keep their deadlines."""
+        began_ms = self.occurrences.began_ms(group)
+        self.unlead(group)
+        self.lead(group)
+        if group not in self._rewinding:
+            self.occurrences.continue_from(group, began_ms)
+
+    def _note_rewinding(self, group: int, is_rewinding: bool) -> None:
+        """Pause the queues with `ordered_keys` during a rewind, because it moves a key's jobs one at a time and in no order."""
+        if is_rewinding == (group in self._rewinding):
+            return
+        self._rewinding ^= {group}
+        if len(self._rewinding) == is_rewinding:
+            for queue in [queue for queue in self.queues if queue.settings.ordered_keys]:
+                self._set_settings(queue, queue.settings)
+                self.claims.serve_soon(queue)
 
     def _on_grace(self, group: int, begins: bool) -> None:
         """Keep a lapse of the group's leader lease from counting against the leases of its running jobs."""
@@ -505,6 +528,8 @@ class Dispatcher:
                     self._tracker.on_change(group, effect, ready, packed, touched)
                 case WatermarkAdvanced():
                     self.firing.on_watermark(group, effect.watermark_ms)
+                case RewindChanged() if group in self._led_terms:
+                    self._load_again(group)
                 case QueueChanged():
                     self._queue_changed(effect.tenant, effect.queue)
                 case QueueDropped():
@@ -571,6 +596,7 @@ class Dispatcher:
         if moves_callbacks or before.fair_keys != settings.fair_keys:
             self.callbacks.targets.unpark_queue(queue)
         queue.set_settings(settings)
+        queue.limits.paused |= settings.ordered_keys and bool(self._rewinding)
         if _key_settings(before) == _key_settings(settings):
             return
         if settings.fair_keys:

@@ -188,6 +188,7 @@ RUNS = [
         measured("3,000 jobs: start to the first job", "3,000 jobs: CPU per job of the drain", "CPU per job, largest to smallest backlog"),
         soak=True,
     ),
+    Run("rewind --jobs 1000 2000", measured("2,000 jobs: time", "time per job, largest to smallest size"), soak=True),
     Run("bulk_cancel --jobs 1000 2000", measured("2,000 jobs: time", "CPU time per job, largest to smallest backlog"), soak=True),
     Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
     Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}, soak=True),

@@ -1,4 +1,4 @@
-"""The check and the purger after a clock has been a year ahead, so that all new timestamps stand still at that date."""
+"""The check and the purger after a clock has been a year ahead."""
 
 import pytest
 
@@ -20,8 +20,9 @@ def step_clock(node, by_ms):
 async def date_the_data_ahead(site):
     step_clock(site.node, YEAR_MS)
     for number in range(200):  # These reach every group.
-        await site.client.jobs.create("other", idempotency_key=str(number), delay_s=HOUR_S)
+        await site.client.jobs.create("other", idempotency_key=str(number), delay_s=24 * HOUR_S)
     step_clock(site.node, -YEAR_MS)
+    await site.client.jobs.create("other", delay_s=24 * HOUR_S)  # The rewind begins with the next write.
 
 
 async def test_waiting_and_failing_work_is_still_reported_after_its_hour(site):
@@ -34,7 +35,7 @@ async def test_waiting_and_failing_work_is_still_reported_after_its_hour(site):
         await site.finish("retryable_failure", "failing", retry_after_s=1_800)
         reports.append(await site.news())
         await site.node.advance(s=1_800)
-    assert reports == [["data-ahead None"], [], ["overdue paused", "retrying failing"]]
+    assert reports == [[], [], ["overdue paused", "retrying failing"]]
 
 
 async def test_work_that_was_replaced_long_ago_is_not_overdue(site):
@@ -44,7 +45,7 @@ async def test_work_that_was_replaced_long_ago_is_not_overdue(site):
     await site.drain("shop")
     await site.node.advance(s=2 * HOUR_S)
     await site.enqueue("shop", job_key="ada", on_conflict="replace")
-    assert await site.news() == ["data-ahead None"]
+    assert await site.news() == []
 
 
 async def test_old_jobs_expire_on_time_after_a_leap_that_lasted_has_been_undone(site):

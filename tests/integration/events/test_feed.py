@@ -181,7 +181,7 @@ async def test_a_clock_that_was_far_ahead_does_not_postpone_the_next_trim(caller
     node = callers.node
     await create(callers)
     parts = node.node
-    feed = EventFeedMaintenance(node.store, parts.dispatcher, parts.leaders, parts.sinks, None, parts.clock, keep_s=DAY_S)
+    feed = EventFeedMaintenance(node.store, parts.dispatcher, parts.leaders, parts.feed, parts.sinks, None, parts.clock, keep_s=DAY_S)
     feed._next_cutoff_ms = dict.fromkeys(node.node.dispatcher.led, node.now_ms + 365 * DAY_S * 1_000)
     feed._trim_at_ms, feed._check_at_ms = 0, 1 << 62
     await feed.run_once()

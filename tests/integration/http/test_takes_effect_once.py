@@ -77,6 +77,7 @@ NOT_SAMPLED = {
     "POST /v1/claims:abandon",
     "POST /v1/cluster:promote",
     "POST /v1/cluster:compact",
+    "POST /v1/cluster:rewind",
     "POST /v1/broadcasts",
     *("POST /v1/session", "DELETE /v1/session", "POST /v1/tokens", "DELETE /v1/tokens/{token_id}", "POST /v1/tokens/{token_id}:rotate"),
 }

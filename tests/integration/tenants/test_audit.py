@@ -55,7 +55,7 @@ CALLS: list[tuple[str, str, Any, str]] = [
 ]
 # The first needs a target that was called, the others a cluster.
 ELSEWHERE = {"callbacks_reset", "cluster_add_node", "cluster_remove_node", "cluster_drain_node", "cluster_transfer", "backups_release_hold"}
-ELSEWHERE |= {"cluster_promote"}
+ELSEWHERE |= {"cluster_promote", "cluster_rewind"}
 REPEATED = {"PUT", "POST /v1/queues/mail:pause", "POST /v1/queues/mail:resume"}  # once more, they change nothing
 
 

@@ -1,4 +1,4 @@
-"""Handlers that show the cluster, change its membership, transfer leadership and compact the nodes."""
+"""Handlers that show the cluster, change its membership, transfer leadership, rewind the data and compact the nodes."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from wheelsched.core.schemas.cluster import (
     PromotedGroup,
     PromotionInfo,
     PromotionRequest,
+    RewindInfo,
+    RewindRequest,
     Transferring,
 )
 from wheelsched.core.schemas.compaction import CompactionList
@@ -79,6 +81,16 @@ async def transfer(node: Node, request: Request) -> Response:
     await node.cluster.transfer(request.name, model.to)
     await node.audit.note(request.author, "", request.name)
     return Response(202, encode(Transferring(group=request.name, to=model.to)))
+
+
+async def rewind(node: Node, request: Request) -> Response:
+    model = strict_json.decode(RewindRequest, request.body or b"{}")
+    times_ms = await node.rewinds.find_ahead()
+    data_at = format_instant(max(times_ms.values())) if times_ms else None
+    if data_at is not None and model.dry_run is not True:
+        await node.rewinds.confirm()
+        await node.audit.note(request.author, "", data_at)
+    return ok(RewindInfo(now=format_instant(node.clock.wall_ms()), data_at=data_at, groups=len(times_ms)))
 
 
 async def promote(node: Node, request: Request) -> Response:

@@ -118,7 +118,7 @@ class OverdueSearch:
 
     def _may_have_replaced(self, job: Document) -> bool:
         is_future_run = job["status"] == "SCHEDULED" and "schedule" in job  # A run replaces another only when it fires.
-        return work_of(job) is not None and not is_future_run and not self._is_dated_ahead(job)
+        return work_of(job) is not None and not is_future_run
 
     def _oldest(self, *statuses: str) -> Iterator[Document]:
         for jobs in self._pages(statuses, self._before_ms):
@@ -137,11 +137,7 @@ class OverdueSearch:
 
     def _waits_since_fire_at(self, job: Document) -> bool:
         """Return whether a job's wait counts from its due time, even if it was created later. It may have inherited that by its key."""
-        return self._is_dated_ahead(job) or (job["status"] == "QUEUED" and "job_key" in job and has_only_waited(job))
-
-    def _is_dated_ahead(self, job: Document) -> bool:
-        """Return whether a wrong clock has frozen the job's timestamps in the future. Only its due times are right then."""
-        return parse_instant(job["updated_at"]) > self._now_ms + _DATE_ERROR_MS
+        return job["status"] == "QUEUED" and "job_key" in job and has_only_waited(job)
 
     def _failure_times_ms(self, job: Document) -> list[int]:
         """Return when the job's attempts have failed since its last snooze or redrive, oldest first."""
@@ -154,10 +150,7 @@ class OverdueSearch:
         failed = takewhile(lambda each: each["outcome"] in _FAILED_OUTCOMES, reversed(ended))
         times_ms = [parse_instant(each["ended_at"]) for each in failed]
         if len(times_ms) == len(ended) >= _RETRIES_KEPT:
-            started_ms = due_ms if self._is_dated_ahead(job) else parse_instant(job["started_at"])
-            times_ms.append(max(started_ms, due_ms))  # This stands for the failures that the history has dropped.
-        elif len(times_ms) == len(ended) > 1 and self._is_dated_ahead(job):
-            times_ms[-1] = due_ms
+            times_ms.append(max(parse_instant(job["started_at"]), due_ms))  # This stands for the failures that the history has dropped.
         return sorted(times_ms)
 
 

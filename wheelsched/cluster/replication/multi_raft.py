@@ -48,6 +48,7 @@ from wheelsched.model.cluster import CLUSTER_KEY, decode_cluster
 from wheelsched.model.command_traits import FORMAT_GATED, NEEDS_LEASE, format_error
 from wheelsched.model.commands import AnyCommand, Complete, Create, RaiseFormat, decode_entry
 from wheelsched.model.effects import Effect
+from wheelsched.model.events import feed_time_now
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.promotion import ForcedPromotionSeal
@@ -274,10 +275,10 @@ class MultiRaft:
     def feed_head(self, group: int) -> tuple[int, int]:
         """Return the position just after the last event in the group's feed of job events, as applied on this node.
 
-        A position is a pair of the group's time in milliseconds and its event count.
+        A position is a pair of the group's feed time (`model/events.py`) and its event count.
         """
         state = self._replicas[group].state
-        return state.time_ms, state.event_count
+        return feed_time_now(state), state.event_count
 
     def group_state(self, group: int) -> GroupState:
         """Return the group's state as applied on this node. The caller must not change it."""
@@ -286,7 +287,7 @@ class MultiRaft:
     def last_stamp_ms(self, group: int) -> int:
         """Return the timestamp of the group's last applied commands, or the group's time if they have left the log.
 
-        The group's time never goes back, so it may still be ahead because of a clock that has been corrected since.
+        Until it is rewound, the group's time may still be ahead because of a clock that has been corrected since.
         """
         state = self._replicas[group].state
         for index in range(state.applied_index, self._log.first_index(group) - 1, -1):
@@ -451,6 +452,12 @@ class MultiRaft:
         if commands:
             self._idle.clear()
             self._wake.set()
+        return batch
+
+    def propose_first(self, group: int, command: AnyCommand) -> ProposalReplyCollector:
+        """Queue a command ahead of the group's waiting ones. Use this for a command in `OWN_ENTRY`."""
+        batch = self.propose_many(((group, command),), own=True)
+        self._replicas[group].inbox.rotate()
         return batch
 
     @cached_property
@@ -832,7 +839,7 @@ class MultiRaft:
         is_free = is_disk_ready and (not self._saturated_until_ms or self._may_begin_wave())
         if is_free:
             replicas = self._replicas
-            self._before_entries(((group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms), stamp_ms)
+            self._before_entries([(group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms], stamp_ms)
         self._inboxes.busy = {}
         for group in busy:
             replica = self._replicas[group]

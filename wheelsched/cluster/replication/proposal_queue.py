@@ -8,7 +8,7 @@ from wheelsched.cluster.replication.proposals import BatchedProposal, PendingPro
 from wheelsched.cluster.replication.replica import ProposedEntry, Replica
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
-from wheelsched.model.command_traits import NEEDS_LEASE
+from wheelsched.model.command_traits import NEEDS_LEASE, OWN_ENTRY
 from wheelsched.model.commands import EntryPayload, Fire, RaiseFormat, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.raft import RaftRequestVerdict
@@ -61,6 +61,8 @@ class ProposalQueues:
         same entry. Return False if Raft rejects the entry; the commands then stay queued.
         """
         inbox = replica.inbox
+        if inbox and type(first := inbox[0]) is Proposal and type(first.command) in OWN_ENTRY:
+            count_max = 1
         proposals, commands, size, fire = take_entry(inbox, stamp_ms, count_max)
         count = len(commands)
         fires = may_fire(replica)

@@ -17,6 +17,20 @@ class ClockAdvance(RequestModel, kw_only=True):
     to: Instant | UnsetType = UNSET
 
 
+class RewindRequest(RequestModel, kw_only=True):
+    """With `dry_run`, the response only says what would be rewound."""
+
+    dry_run: bool | UnsetType = UNSET
+
+
+class RewindInfo(ResponseModel, kw_only=True):
+    """How many groups were ahead of the clock, and the latest date in them. `data_at` is null if there were none."""
+
+    now: Instant
+    data_at: Instant | None
+    groups: int
+
+
 class ClockInfo(ResponseModel, kw_only=True):
     now: Instant
 

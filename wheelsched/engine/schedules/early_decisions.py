@@ -86,7 +86,7 @@ def _is_up_to_date(context: ApplyContext, course: Course, command: CreateOccurre
         course.ahead is None
         and 0 <= course.next_at_ms == command.at_ms < command.next.at_ms
         # A job that is not held counts as fired if the watermark has passed it, as it may have after a clock step (`never_early`).
-        and course.next_fire_at_ms > max(context.stamp_ms, context.group_state.watermark_ms)
+        and course.next_fire_at_ms > max(context.stamp_ms, context.group_state.fired_ms)
         and uncovered_from_ms(course, command.at_ms) < command.at_ms
         # Otherwise the successor would mark the schedule as checked against time zone data that may move this occurrence.
         and command.next.zone_digest == course.zone_digest

@@ -58,8 +58,17 @@ def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
     if command.traceparent:
         definition = replace(definition, spec=encode_spec(replace(decode_spec(definition.spec), traceparent=command.traceparent)))
     key_at_ms = command.run_at_ms if command.fingerprint else 0
+    is_delayed = command.run_at_ms == -1 and not is_due
     state = create_run(
-        context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint, key_at_ms=key_at_ms
+        context,
+        definition,
+        run,
+        command.job_id,
+        at_ms,
+        command.payload,
+        fingerprint=command.fingerprint,
+        key_at_ms=key_at_ms,
+        is_delayed=is_delayed,
     )
     if phase != SET:
         note_started(course, state)

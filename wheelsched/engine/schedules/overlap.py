@@ -43,6 +43,7 @@ _ADOPTED_MAX: Final = 1_000
 _REPLACED_TASKS_MAX: Final = 1_000
 # Occurrences are processed fifty at a time. To bound that work, a flow that starts with more tasks than this is left to its timer.
 _BATCHED_FLOW_WIDTH_MAX: Final = 8
+REPLACED_DETAIL: Final = "replaced by a later run"
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
@@ -279,7 +280,7 @@ def _replace_runs(context: ApplyContext, definition: Definition, course: Course)
         elif before.run is not None and is_running_flow(before) and (task_count := task_count + before.run.flow_size) > _REPLACED_TASKS_MAX:
             _cancel_later(context, Cancel(job_id, before.tenant, actor))
         else:
-            cancel_job(context, before, actor=actor, detail="replaced by a later run")
+            cancel_job(context, before, actor=actor, detail=REPLACED_DETAIL)
 
 
 def _cancel_later(context: ApplyContext, command: Cancel) -> None:

@@ -35,7 +35,7 @@ def load_course(context: ApplyContext, definition: Definition) -> Course:
     if course is None:
         invariant(False, "course_of_schedule", schedule=definition.name)
     assert course is not None
-    if course.note_time(max(context.stamp_ms, context.group_state.watermark_ms)):
+    if course.note_time(max(context.stamp_ms, context.group_state.fired_ms)):
         context.txn.put_course(definition.tenant, definition.name, course)
     return course
 

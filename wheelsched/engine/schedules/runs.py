@@ -64,6 +64,7 @@ def create_run(
     *,
     fingerprint: bytes = b"",
     key_at_ms: int = 0,
+    is_delayed: bool = False,
 ) -> JobState:
     """Create and store a run's job from the schedule's template. If `payload` is None, the template's payload is used.
 
@@ -91,6 +92,8 @@ def create_run(
         key_at_ms = placed(job_id, run.scheduled_for_ms + definition.offset_ms, definition.window_ms)[1]
     if key_at_ms != fire_at_ms:
         state = with_key_at(context, state, key_at_ms)
+    if is_delayed:
+        state = context.delayed(state, context.stamp_ms)
     if spec.graph:
         state = flows.held(state, spec)
     context.put_job(state, definition.spec, payload)

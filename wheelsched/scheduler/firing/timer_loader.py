@@ -80,6 +80,7 @@ class TimerLoader:
     running jobs.
 
     Args:
+        fired_ms: Returns the time up to which a group's jobs may have started. That is its watermark, except during a rewind.
         on_ready: Called with (group, lane, packed records) of jobs that are already due.
         on_rebuilt: Called with a group once all its due and running jobs, and so all its leases, are in memory.
         on_timers: Called after timers were added.
@@ -101,6 +102,7 @@ class TimerLoader:
         led: Sequence[int],
         horizon_ms: int,
         watermark_ms: Callable[[int], int],
+        fired_ms: Callable[[int], int],
         on_ready: Callable[[int, int, bytes], None],
         on_rebuilt: Callable[[int], None],
         on_timers: Callable[[], None],
@@ -119,6 +121,7 @@ class TimerLoader:
         self._led = led
         self._horizon_ms = horizon_ms
         self._watermark_ms = watermark_ms
+        self._fired_ms = fired_ms
         self._on_ready = on_ready
         self._on_rebuilt = on_rebuilt
         self._on_timers = on_timers
@@ -142,7 +145,7 @@ class TimerLoader:
         """
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
-            above_ms = self._watermark_ms(group) + 1
+            above_ms = self._fired_ms(group) + 1
             self._timers.loaded_ms[lane][group] = above_ms
             start = self._heads.lower_bound(keys.JOBS, keys.job_range(group, lane, 0)[:3])
             self._behind[lane, group] = (start, keys.job_range(group, lane, above_ms))

@@ -106,6 +106,13 @@ class OccurrenceLoop:
         self._began_mono_ms = 0
         self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
 
+    def began_ms(self, group: int) -> int:
+        return self._began_ms[group]
+
+    def continue_from(self, group: int, began_ms: int) -> None:
+        """Undo what `begin` has just recorded, because the group was only reloaded, and no occurrence was missed."""
+        self._began_ms[group] = min(began_ms, self._began_ms[group])
+
     def begin(self, group: int) -> None:
         """Start handling the schedule occurrences of a group that this node now leads.
 

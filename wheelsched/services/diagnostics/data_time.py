@@ -1,7 +1,6 @@
-"""Notices that the stored data is ahead of the clock, because a clock was once ahead or is now behind.
+"""Notices that the stored data is ahead of the clock, because the clock is behind, or was ahead in a way that no node could verify.
 
-A group's time never goes back. Until the clock has caught up, its timestamps stand still, and its schedules have already decided their
-occurrences.
+Until the clock has caught up or the groups are rewound, their timestamps stand still, and their schedules are silent.
 """
 
 from __future__ import annotations
@@ -32,8 +31,9 @@ class DataTime:
         return ahead_ms if ahead_ms > CLOCK_STEP_BACK_MS_MAX else 0
 
     def describe(self) -> str:
-        """Return a sentence that names the cause and its effect, or an empty string if the data is not ahead."""
+        """Return a sentence that names the effect and the remedies, or an empty string if the data is not ahead."""
         if not self.ahead_ms():
             return ""
         until = format_instant(self.latest_ms() // 1_000 * 1_000)
-        return f"a clock was ahead or is now behind, so the data is dated {until}; schedules may not run until then"
+        remedy = "correct the clock if it is behind, or run `wheelsched cluster rewind` if it is right"
+        return f"the data is dated {until}, and schedules may not run until then; {remedy}"

@@ -12,7 +12,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.events import CloudEvent, JobEventData, TroubleEventData
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.events import EventFeedRow, EventFilter, Position, QueueTroubleRow
+from wheelsched.model.events import EventFeedRow, EventFilter, Position, QueueTroubleRow, date_ms
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
@@ -55,7 +55,7 @@ class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
     A job event has `state`, and also `record` if the change wrote a history row. A queue event has `trouble`.
     """
 
-    at_ms: int
+    at_ms: int  # a feed time (`model/events.py`)
     group: int
     number: int
     type: str
@@ -99,7 +99,7 @@ def render(event: FeedEvent, cluster: str, feed_id: bytes, *, with_error: bool =
     else:
         data = _job_data(event, with_error=with_error)
         kind, subject = f"dev.wheelsched.job.{event.type}", data.job_id
-    source, time = f"urn:wheelsched:{cluster}", format_instant(event.at_ms)
+    source, time = f"urn:wheelsched:{cluster}", format_instant(date_ms(event.at_ms))
     return encode(
         CloudEvent(specversion="1.0", id=event.id, source=source, type=kind, subject=subject, time=time, feedid=feed_id.hex(), data=data)
     )

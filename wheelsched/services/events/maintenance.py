@@ -20,6 +20,7 @@ from wheelsched.model.events import EVENTS, key_of
 from wheelsched.runtime.pacer import pace, paced, paced_writes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.alerts import QueueProblemMonitor
+from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.store import Store
 
@@ -47,6 +48,7 @@ class EventFeedMaintenance:
         store: Store,
         dispatcher: Dispatcher,
         leaders: LeaderRouter,
+        feed: EventFeedReader,
         sinks: SinkService,
         alerts: QueueProblemMonitor,
         clock: Clock,
@@ -56,6 +58,7 @@ class EventFeedMaintenance:
         self._store = store
         self._dispatcher = dispatcher
         self._leaders = leaders
+        self._feed = feed
         self._sinks = sinks
         self._alerts = alerts
         self._clock = clock
@@ -104,7 +107,7 @@ class EventFeedMaintenance:
             oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
                 tenant = events.name_in(rows[0][0], 0)
-                oldest[tenant] = events.position_in(rows[0][0])[0]
+                oldest[tenant] = self._feed.time_of(group, events.position_in(rows[0][0]))
                 start = keys.prefix_end(key_of(group, EVENTS, tenant))
                 await pace()
             if not oldest:

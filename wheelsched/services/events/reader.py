@@ -20,6 +20,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import CursorExpired, OutcomeUnknown, Unavailable
 from wheelsched.core.instants import format_instant
+from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.model import events, keys
 from wheelsched.model.commands import SetFeedId
 from wheelsched.model.events import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
@@ -91,7 +92,11 @@ class EventFeedReader:
             if len(known) == len(self._groups):
                 break
             await asyncio.sleep(pause_s)
-        return [known.get(group, (self._clock.wall_ms() - _SKEW_MS, 0)) for group in self._groups]
+        return [known.get(group) or self._guess_head(group) for group in self._groups]
+
+    def _guess_head(self, group: int) -> Position:
+        at_ms, replica = self._clock.wall_ms() - _SKEW_MS, self._replicas.replicas.get(group)
+        return at_ms if replica is None else events.feed_time_at(replica.state, at_ms), 0
 
     async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> EventFeedPage:
         """Return a tenant's next events that match `wanted`, starting after each group's position in `positions`.
@@ -103,7 +108,7 @@ class EventFeedReader:
         until_s, has_waited = loop.time() + PATIENCE_S, False
         while True:
             parts = await self.ask_leaders(READ, lambda groups: (tenant, {group: positions[group] for group in groups}, wanted, limit))
-            found = _merged(parts, limit)
+            found = _merged(parts, limit, self._merge_key())
             if found.has_more or len(found.reached) == len(self._groups) or (found.reached and has_waited):
                 return found
             if loop.time() >= until_s:
@@ -140,10 +145,24 @@ class EventFeedReader:
             return after
         trimmed = self.trimmed(group, tenant)
         if after[1] == UNBEGUN:
-            return max((after[0], 0), trimmed)
+            return max((events.feed_time_at(self._replicas.group_state(group), after[0]), 0), trimmed)
         if after < trimmed:
-            raise CursorExpired(f"events after this cursor, up to {format_instant(trimmed[0])}, have expired (feed.keep_s); {BEGIN_AGAIN}")
+            until = format_instant(self.time_of(group, trimmed))
+            raise CursorExpired(f"events after this cursor, up to {until}, have expired (feed.keep_s); {BEGIN_AGAIN}")
         return after
+
+    def time_of(self, group: int, position: Position) -> int:
+        """Return the time from which an event's age counts. A wrong clock may have given it a later date."""
+        return events.true_date_ms(self._replicas.group_state(group), position[0])
+
+    def oldest_ms(self, group: int, tenant: str, after: Position) -> int | None:
+        """Return the time of the tenant's first event after a position, or None if there is none."""
+        return next((self.time_of(group, (row[0], row[2])) for row in self.rows(group, tenant, after)), None)
+
+    def _merge_key(self) -> Callable[[int], int]:
+        """Return the sort key of a feed time among those of other groups. A date in the future must not hold back its group's events."""
+        latest_ms = self._clock.wall_ms() + CLOCK_STEP_BACK_MS_MAX
+        return lambda feed_time: 0 if (at_ms := events.date_ms(feed_time)) > latest_ms else at_ms
 
     def trimmed(self, group: int, tenant: str) -> Position:
         """Return the position of the tenant's newest deleted event in a group, or (0, 0) if none was deleted."""
@@ -157,7 +176,8 @@ class EventFeedReader:
         be deleted during the read.
         """
         found, budget = EventFeedPage([], dict(positions)), _SCANNED_MAX
-        for at_ms, group, number, data in heapq.merge(*(self.rows(group, tenant, after) for group, after in positions.items())):
+        key, rows = self._merge_key(), (self.rows(group, tenant, after) for group, after in positions.items())
+        for at_ms, group, number, data in heapq.merge(*rows, key=lambda row: (key(row[0]), row[1])):
             if len(found.events) >= limit or budget <= 0:
                 found.has_more = True
                 break
@@ -167,7 +187,7 @@ class EventFeedReader:
             found.reached[group] = (at_ms, number)
         else:
             found.reached = {group: max(after, self._replicas.feed_head(group)) for group, after in positions.items()}
-        return _merged([found], limit)
+        return _merged([found], limit, key)
 
     def rows(self, group: int, tenant: str, after: Position) -> Iterator[tuple[int, int, int, bytes]]:
         """Yield the tenant's stored feed rows in a group that have events after the position `after`, oldest first.
@@ -187,12 +207,13 @@ class EventFeedReader:
             last, count = rows[-1][0], min(4 * count, 16)
 
 
-def _merged(parts: Sequence[EventFeedPage], limit: int) -> EventFeedPage:
+def _merged(parts: Sequence[EventFeedPage], limit: int, key: Callable[[int], int]) -> EventFeedPage:
     """Merge the results of several reads of the event feed, keeping only the oldest `limit` events.
 
     If some of a group's events are dropped, that group's position is moved back so that the next read returns them.
     """
-    ordered = sorted((event for part in parts for event in part.events), key=lambda event: (event.at_ms, event.group, event.number))
+    # Each part is in order already. Sorting by time would mix up the events from before and after a rewind.
+    ordered = list(heapq.merge(*(part.events for part in parts), key=lambda event: (key(event.at_ms), event.group)))
     reached = {group: position for part in parts for group, position in part.reached.items()}
     for event in reversed(ordered[limit:]):
         reached[event.group] = event.position_before

@@ -169,12 +169,12 @@ class SinkSender:
     def oldest_waiting_ms(self, stream: SinkGroupDeliveryState) -> int | None:
         """Return the time of the oldest event that the stream has not processed, or None if it has caught up."""
         self._skip_trimmed(stream)
-        return next((row[0] for row in self._feed.rows(stream.group, stream.sink.tenant, stream.progress.position)), None)
+        return self._feed.oldest_ms(stream.group, stream.sink.tenant, stream.progress.position)
 
     def _skip_trimmed(self, stream: SinkGroupDeliveryState) -> None:
         trimmed = self._feed.trimmed(stream.group, stream.sink.tenant)
         if stream.progress.position < trimmed:
-            stream.progress, stream.failed_count = SinkCursorRow(trimmed, missed_until_ms=trimmed[0]), 0
+            stream.progress, stream.failed_count = SinkCursorRow(trimmed, missed_until_ms=self._feed.time_of(stream.group, trimmed)), 0
             self._on_moved(stream, True)
 
     async def _send_next(self, stream: SinkGroupDeliveryState) -> bool:

@@ -101,7 +101,7 @@ class SinkService:
         Only saved progress counts, because the group's next leader continues from there.
         """
         positions = [self._saved_progress(sink, group).position for sink in self._sinks.get(tenant, {}).values()]
-        return next((row[0] for row in self._feed.rows(group, tenant, min(positions))), None) if positions else None
+        return self._feed.oldest_ms(group, tenant, min(positions)) if positions else None
 
     def samples(self) -> Samples:
         sinks = [sink for of_tenant in self._sinks.values() for sink in of_tenant.values()]

@@ -1666,6 +1666,20 @@ export interface RetryOutput {
   forS?: number;
 }
 
+/** How many groups were ahead of the clock, and the latest date in them. `dataAt` is null if there were none. */
+export interface RewindInfo {
+  /** An RFC 3339 timestamp with an offset or Z. */
+  now: string;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  dataAt: string | null;
+  groups: number;
+}
+
+/** With `dryRun`, the response only says what would be rewound. */
+export interface RewindRequest {
+  dryRun?: boolean | undefined;
+}
+
 /** A manual run, now or at a given time. */
 export interface RunCreate {
   /** An RFC 3339 timestamp with an offset or Z. */

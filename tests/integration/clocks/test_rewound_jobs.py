@@ -1,0 +1,139 @@
+"""What a rewind does to jobs, settings and the event feed."""
+
+import asyncio
+
+import pytest
+
+from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, YEAR_MS, open_site
+from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.services.events import maintenance
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+AHEAD = pytest.mark.parametrize("error_ms", [DAY_MS, YEAR_MS], ids=["day", "year"])
+
+
+def about(seconds):
+    return pytest.approx(seconds, abs=15)
+
+
+@AHEAD
+async def test_a_delay_moves_back_and_a_given_time_stays(error_ms):
+    async with open_site() as site:
+        soon, later = (format_instant(site.now_ms + ms) for ms in (HOUR_MS, 2 * DAY_MS))
+        seconds = {await site.create(delay_s=3_600): 3_600}
+        moved = await site.create(delay_s=366 * 86_400 - 60)
+        await site.set_clocks(error_ms)
+        await site.call("PATCH", f"/v1/jobs/{moved}", {"delay_s": 500})
+        seconds |= {moved: 500, await site.create(delay_s=300): 300, await site.create(delay_s=3 * 86_400): 3 * 86_400}
+        seconds |= {await site.create(run_at=soon): 3_600, await site.create(run_at=later): 2 * 86_400}
+        await site.create(job_key="k", delay_s=700)
+        seconds[await site.create(job_key="k", on_conflict="replace_payload")] = 700
+        at_once, run_now = await site.create(), await site.create(delay_s=9_000)
+        await site.call("POST", f"/v1/jobs/{run_now}:run")
+        site.step_clocks(0)
+        # The rewind comes before the first claim that follows the correction.
+        assert {job["job_id"] for job in await site.drain()} == {at_once, run_now}
+        await site.wait_rewound()
+        for job_id, expected in seconds.items():
+            job = await site.job(job_id)
+            assert (job["status"], site.seconds_until(job["fire_at"])) == ("SCHEDULED", about(expected))
+            assert -15 < site.seconds_until(job["created_at"]) <= site.seconds_until(job["updated_at"]) <= 0
+        await site.restart(down_ms=3 * DAY_MS + HOUR_MS)
+        assert {job["job_id"] for job in await site.drain()} == set(seconds)
+
+
+async def test_started_jobs_keep_their_leases_and_keys_and_get_true_times():
+    async with open_site() as site:
+        await site.set_clocks(YEAR_MS)
+        for _ in range(4):
+            await site.create()
+        running, failed, snoozed, done = await site.claim()
+        await site.complete(failed, "retryable_failure", retry_after_s=100)
+        await site.call("POST", f"/v1/attempts/{snoozed['lease_token']}:release", {"delay_s": 200})
+        await site.complete(done)
+        await site.correct_clocks()
+        await site.restart()
+        await site.call("POST", f"/v1/attempts/{running['lease_token']}:heartbeat", {})
+        await site.complete(running)
+        for job, expected in ((failed, 100), (snoozed, 200)):
+            assert site.seconds_until((await site.job(job["job_id"]))["next_attempt_at"]) == about(expected)
+            (attempt,) = (await site.call("GET", f"/v1/jobs/{job['job_id']}/attempts"))["attempts"]
+            assert site.seconds_until(attempt["ended_at"]) == about(0)
+        assert site.seconds_until((await site.job(done["job_id"]))["finished_at"]) == about(0)
+        assert await site.claim() == []
+        await site.restart(down_ms=300_000)
+        again = await site.drain()
+        assert {job["idempotency_key"] for job in again} == {failed["idempotency_key"], snoozed["idempotency_key"]}
+
+
+async def test_work_that_missed_a_deadline_only_by_the_wrong_clock_comes_back():
+    async with open_site() as site:
+        late = await site.create("late", start_deadline_s=1)
+        reminder = await site.create(delay_s=7_200, start_deadline_s=600)
+        open_parent = await site.create("parents", wait_for_children=True)
+        parent = await site.create("parents", wait_for_children=True)
+        child = await site.create("children", parent=parent, start_deadline_s=600)
+        await site.call("POST", f"/v1/jobs/{parent}:close")
+        tasks = {"a": {"queue": "tasks", "start_deadline_s": 600}, "b": {"queue": "tasks", "after": ["a"]}}
+        flow = await site.create("tasks", tasks=tasks)
+        await site.set_clocks(DAY_MS)
+
+        async def statuses():
+            return [(await site.job(job_id))["status"] for job_id in (late, reminder, open_parent, parent, child, flow)]
+
+        assert await statuses() == ["SKIPPED", "SKIPPED", "DEAD", "DEAD", "SKIPPED", "DEAD"]
+        await site.correct_clocks()
+        assert await statuses() == ["SKIPPED", "SCHEDULED", "SCHEDULED", "SCHEDULED", "QUEUED", "RUNNING"]
+        assert site.seconds_until((await site.job(reminder))["fire_at"]) == about(7_200)
+        await site.call("POST", f"/v1/jobs/{open_parent}:close")
+        assert [len(await site.drain(queue)) for queue in ("children", "parents", "tasks")] == [1, 2, 2]
+        assert (await site.job(flow))["status"] == "SUCCEEDED"
+
+
+async def test_pauses_rates_tenants_and_the_audit_log_get_true_times():
+    async with open_site() as site:
+        await site.call("PUT", "/v1/queues/rated", {"rate_per_key_per_s": 0.2})
+        await site.set_clocks(YEAR_MS)
+        await site.call("POST", "/v1/queues/q:pause", {"for_s": 10})
+        await site.call("PUT", "/v1/tenants/acme", {})
+        for queue in ("q", "rated", "rated"):
+            await site.create(queue, job_key="k")
+        assert len(await site.drain("rated")) == 1
+        await site.correct_clocks()
+        assert await site.claim() == []
+        assert await site.claim("rated", wait_s=10) and await site.claim(wait_s=15)
+        entries = (await site.call("GET", "/v1/audit"))["entries"]
+        assert len(entries) >= 2 and all(-30 < site.seconds_until(entry["at"]) <= 0 for entry in entries)
+        assert site.cluster.face(1).access.settings_of("acme").created_at_ms <= site.now_ms
+
+
+async def test_the_feed_keeps_its_cursors_and_finds_and_expires_events_by_the_true_time(monkeypatch):
+    monkeypatch.setattr(maintenance, "_CHECK_EVERY_MS", 500)
+    monkeypatch.setattr(maintenance, "_TRIM_EVERY_MS", 500)
+
+    async def read(query):
+        page = await site.call("GET", f"/v1/events?limit=1000&{query}")
+        return [event["data"]["job_id"] for event in page["events"]], page["next_cursor"]
+
+    async def create_some():
+        return {await site.create(delay_s=60) for _ in range(8)}
+
+    async with open_site(feed={"keep_s": 3_600}) as site:
+        _, first = await read("from=now")
+        before = await create_some()
+        await site.set_clocks(YEAR_MS)
+        wrong = await create_some()
+        _, second = await read(f"cursor={first}")
+        await site.correct_clocks()
+        since = format_instant(site.now_ms)
+        after = await create_some()
+        assert sorted((await read(f"cursor={first}"))[0]) == sorted(before | wrong | after)
+        assert set((await read(f"cursor={second}"))[0]) == set((await read(f"from={since}"))[0]) == after
+        events = (await site.call("GET", f"/v1/events?from={since}"))["events"]
+        assert all(0 <= parse_instant(event["time"]) - parse_instant(since) < 5_000 for event in events)
+        for _ in range(8):  # steps that are small enough to be trusted at once
+            site.skipped_ms += 500_000
+            site.step_clocks(0)
+            await asyncio.sleep(1.2)
+        await asyncio.sleep(1)
+        assert (await read(f"from={format_instant(0)}"))[0] == []
