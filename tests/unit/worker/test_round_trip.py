@@ -288,7 +288,9 @@ async def test_a_value_of_any_type_arrives_indistinguishable_or_is_rejected_befo
             except (TypeError, pydantic.PydanticSchemaGenerationError):
                 outcomes["rejected at import"] += 1
                 continue
-            for value, create in [(make(), task.create), (make(), function.delay_async), (make(), function.delay_async)]:
+            # `Job[Any]` is a plain `Job`, whose payload is JSON by definition.
+            for create in (function.delay_async if kind is Any else task.create, function.delay_async, function.delay_async):
+                value = make()
                 try:
                     with app.using(node.client):
                         await create(value)
