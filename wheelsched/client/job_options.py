@@ -238,7 +238,8 @@ def reject_job_as_payload(payload: Any) -> None:
     if isinstance(payload, NewJob):
         raise TypeError(
             "the payload is itself a job; pass it in place of the queue, as in schedules.put(name, call, cron=...) or "
-            "jobs.create_many([call]), pass payload=call.payload to change only the arguments, or send call.body() as data"
+            "jobs.create_many([call]), pass payload=call.payload and labels=call.labels to change only the arguments, "
+            "or send call.body() as data"
         )
 
 
