@@ -51,7 +51,7 @@ def test_many_schedules_return_to_their_true_times_without_a_command(tmp_path, c
         set_clocks(0)
         began_s = time.monotonic()
         wait_until(lambda: sorted(next_runs_s(client)) == true_runs_s, timeout_s=600, every_s=1)
-        print(f"{count:,} schedules on {size} nodes were back within {time.monotonic() - began_s:.0f} s")
+        elapsed_s = time.monotonic() - began_s
         wait_for_tick(client)
         assert len(true_runs_s) == count and not client.claim("reports")
 
@@ -59,6 +59,7 @@ def test_many_schedules_return_to_their_true_times_without_a_command(tmp_path, c
             return {problem["code"] for problem in json.loads(call("check", "--url", url, "--json")[1])["problems"]}
 
         wait_until(lambda: problems() <= {"no-worker"}, timeout_s=120, every_s=1)
+        print(f"{count:,} schedules on {size} nodes were back within {elapsed_s:.0f} s")
 
 
 @pytest.mark.parametrize("by_s", [300, 30 * DAY_S])

@@ -142,7 +142,7 @@ CASES = [
 @pytest.mark.parametrize(("size", "error", "when"), CASES)
 def test_a_clock_that_was_wrong_deletes_nothing_and_needs_no_repair(open_site, size, error, when):
     site = open_site(size)
-    (timeline,) = (path.name.partition("-")[2] for path in (site.folder / "backup").iterdir())
+    (timeline,) = (path.name.partition("-")[2] for path in (site.folder / "backup").glob("timeline-*"))
     with Client(site.url) as client, Http(site.url) as http:
         client.queues.set("shop", retention_s=3_600)
         cursor = http.call("GET", "/v1/events").body["next_cursor"]

@@ -294,7 +294,7 @@ async def test_nodes_with_join_only_found_no_cluster(monkeypatch: pytest.MonkeyP
 
 async def test_complete_until_is_not_in_the_future_after_a_wrong_clock_was_corrected() -> None:
     async with open_regions(active=1, standby=1, group_count=1) as regions:
-        for ahead_ms in (3_600_000, 0):
+        for ahead_ms in (300_000, 0):  # too small a leap for a rewind
             regions.clock.stepped_ms = ahead_ms
             await asyncio.sleep(2)
             await regions.call("n1", "POST", "/v1/jobs", {"queue": "q"})
