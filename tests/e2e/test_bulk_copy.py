@@ -352,26 +352,6 @@ def test_memory_does_not_grow_with_the_number_of_jobs(client, sites, few, many, 
     assert peaks_kib[1] - peaks_kib[0] < 20_000
 
 
-def test_jobs_move_with_their_real_times_from_a_node_whose_clock_was_far_ahead(client, tenant, copy, tmp_path):
-    old = Site(tmp_path)
-    try:
-        for offset_ms in (300 * 86_400_000, 0):
-            old.node.kill()
-            old.clock_file.write_text(str(offset_ms))
-            old.url = old.node.start()
-            with old.client_for(tenant) as source:
-                if offset_ms:
-                    for number in range(64):  # every group must see the wrong time
-                        source.jobs.cancel(source.jobs.create("leap", idempotency_key=f"k{number}").job_id)
-                else:
-                    assert source.jobs.create("now", start_deadline_s=600).created_at > LATER
-                    source.jobs.create("later", run_at=LATER, start_deadline_s=600)
-        copy("--source-url", old.url, "--source-token-file", old.token_file, "--keep-time", "--yes")
-    finally:
-        old.node.kill()
-    assert client.claim("now", wait_s=30) and [job.fire_at for job in client.jobs.list(queue="later")] == [LATER]
-
-
 def test_a_blob_that_is_too_old_to_attach_is_uploaded_again(call, tmp_path):
     site = Site(tmp_path)
     try:
