@@ -96,7 +96,7 @@ def recording_save(job, name, has_returned):
     """Record whether a step's result is saved or rejected. If the worker is cut off or told to stop, it is neither."""
     try:
         yield
-    except (Unavailable, OutcomeUnknown):
+    except (Stopped, Unavailable, OutcomeUnknown):  # In earlier releases, `Stopped` is an `Exception`.
         raise
     except Exception:
         if has_returned():
