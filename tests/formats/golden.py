@@ -57,14 +57,21 @@ class Replica:
         self.written: list[tuple[str, bytes, bytes]] = []
 
     def apply(self, group: int, payload: bytes) -> tuple[Line, list[c.Reply]]:
-        state, txn = self.states[group], Transaction(group, self.store, None, self._job_cache)
+        state, txn = self.states.setdefault(group, GroupState()), Transaction(group, self.store, None, self._job_cache)
         replies, _ = GroupStateMachine(group).apply(state, txn, c.decode_entry(payload))
         txn.finish()
         self.store.write(txn.writes, txn.ranges)
         state.digest = fold(state.digest, txn.writes, txn.ranges)
         rows = sorted((family, key, row) for family, of_family in txn.writes.items() for key, row in of_family.items())
         self.written += [(family, key, row) for family, key, row in rows if row]
-        counters: tuple[int, ...] = (state.time_ms, state.watermark_ms, state.fencing, state.order, state.event_count)
+        counters: tuple[int, ...] = (
+            state.time_ms,
+            state.watermark_ms,
+            state.fencing,
+            state.order,
+            state.event_count,
+            *filter(None, [state.unrecorded_fencing]),
+        )
         if trusted_ms := getattr(state, "trusted_ms", 0):
             counters = (*counters, trusted_ms)
         return (group, payload, state.digest, crc32(repr((rows, txn.ranges, counters)).encode())), replies
@@ -160,6 +167,9 @@ class Writer:
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+        if self._format > 7:  # Another group switches only after it has started a job.
+            create = c.Create(b"u" * 16, "a", "q", 1, -1, 0, 0, 0, spec, b"1")
+            self.enter(DATA + 1, create, c.Fire(self._now_ms), c.Claim([(create.job_id, 1)], MINUTE_MS, "w"), c.RaiseFormat(8))
         if self._format > 7:
             self._doubt_the_clock()
             self._move_by_local_time()

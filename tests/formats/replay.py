@@ -5,6 +5,7 @@ import sys
 
 from tests.formats.golden import Replica
 from wheelsched.engine.restore_fencing_tokens import restored_counter
+from wheelsched.model.rows import encode_row
 
 
 def replay(first_token, entries):
@@ -13,7 +14,9 @@ def replay(first_token, entries):
         state.fencing = first_token
     for group, payload in entries:
         line, replies = replica.apply(group, payload)
-        results.append((*line[2:], [reply.refusal for reply in replies], restored_counter(replica.states[group])))
+        results.append(
+            (*line[2:], [reply.refusal for reply in replies], restored_counter(state := replica.states[group]), encode_row(state))
+        )
     return results
 
 

@@ -235,6 +235,8 @@ class VirtualNode(Machine):
             network,
             archive_line=archive_line,
         )
+        if not cluster.rewinds:
+            node.trusted_time.leap = lambda: None  # type: ignore[method-assign]
         self._watch(node.replicas)
         self._watch_audit(node)
         await node.start()
@@ -411,6 +413,7 @@ class VirtualCluster(World[VirtualNode]):
     replicas_type: type[MultiRaft] = MultiRaft
     configurations: Mapping[int, Configuration] = field(default_factory=dict)  # for groups in which not all nodes vote
     read_zones: Callable[[], ZoneData] | None = None  # overrides each node's own `zones`
+    rewinds: bool = True  # if False, every corrected leap stays doubtful, for a model whose time never goes back
     nodes: dict[int, VirtualNode] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:

@@ -330,6 +330,7 @@ class Simulation(Watcher):
             self,
             replicas_type=replicas_type,
             configurations=configurations or {},
+            rewinds=not self.profile.clock_steps,
         )
         self.nodes = self.cluster.nodes
         self.jobs: dict[bytes, Known] = {}

@@ -455,6 +455,7 @@ class Simulation:
         step_s = self.rng.choice(STEPS_S)
         self.note(f"  by {step_s} s")
         await self.node.step_wall_clock(s=step_s)
+        self.node.node.trusted_time.forget_leap()  # The model's time never goes back. test_rewinds.py simulates that.
 
     async def restart(self) -> None:
         await self.node.graceful_restart()

@@ -1,4 +1,4 @@
-"""Producers, workers and a feed's reader keep going while the clocks leap and are corrected, and nodes fail in the middle of rewinds."""
+"""Producers, workers, a reader and a sink keep going while the clocks leap and return, and nodes fail in the middle of rewinds."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 from tests.harness.http import call
 from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, YEAR_MS, open_site
+from tests.integration.events.test_cluster import SINK, Receiver
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.services.rewind import steps
@@ -172,12 +173,15 @@ async def test_work_survives_leaps_and_failures_in_the_middle_of_rewinds(seed, m
     async with open_site(3, seed=seed, latency_ms=3, scheduler={"audit_interval_s": 1}) as site:
         story = Story(site, random.Random(seed))
         story.cursor = (await story.call("GET", "/v1/events?from=now"))["next_cursor"]
+        receiver = Receiver(lambda _request: "connection: refused" if story.rng.random() < 0.05 else "")
+        await story.call("PUT", "/v1/sinks/all", SINK)
         await story.call("PUT", "/v1/queues/ordered", {"ordered_keys": True})
         for overlap in ("allow", "forbid", "replace", "buffer_one"):
             await story.call("PUT", f"/v1/schedules/{overlap}", {"every_s": 2, "overlap": overlap, "job_template": {"queue": "ticks"}})
         async with asyncio.TaskGroup() as tasks:
             producers = [tasks.create_task(each) for each in (story.produce(), *map(story.produce_in_order, "ab"))]
             others = [tasks.create_task(each) for each in (story.follow_feed(), *map(story.work, (*QUEUES, "ordered")))]
+            others += [tasks.create_task(receiver.serve(lambda node=node: node.face)) for node in site.cluster.nodes.values()]
             await asyncio.sleep(2)
             for _ in range(2):
                 await story.leap_and_correct()
@@ -187,6 +191,8 @@ async def test_work_survives_leaps_and_failures_in_the_middle_of_rewinds(seed, m
             for parent in story.closing:
                 await story.call("POST", f"/v1/jobs/{parent}:close")
             await story.wait_all_succeeded()
+            read = {event["id"] for event in story.events}
+            await site.wait(lambda: read <= {event["id"] for event in receiver.events}, within_s=20)
             for task in others:
                 task.cancel()
         assert story.interrupted_count

@@ -27,7 +27,7 @@ class Rewinding(msgspec.Struct, array_like=True, frozen=True, gc=False):
     watermark_ms: int  # the watermark before; jobs up to it may have started
     order: int  # the creation order of the newest job before
     stage: int = SCHEDULES
-    cursor: bytes = b""  # the last key that this stage has dealt with
+    cursor: bytes = b""  # the last key that this stage has dealt with, without the group, which a restore may change
 
     def true_ms(self, wrong_ms: int) -> int:
         """Return the true time at which the wrong clock showed `wrong_ms`. This keeps the order of any two times."""

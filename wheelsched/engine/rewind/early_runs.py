@@ -50,7 +50,7 @@ def _awaits_rewind(context: ApplyContext, job: JobState) -> bool:
     """Return whether the rewind has yet to reach a run's schedule."""
     rewinding = context.group_state.rewinding
     assert rewinding is not None and job.run is not None
-    return rewinding.stage == SCHEDULES and keys.course_key(context.group, job.tenant, job.run.schedule) > rewinding.cursor
+    return rewinding.stage == SCHEDULES and keys.course_key(context.group, job.tenant, job.run.schedule)[2:] > rewinding.cursor
 
 
 def _should_run_again(context: ApplyContext, job: JobState) -> bool:

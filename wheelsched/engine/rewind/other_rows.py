@@ -25,13 +25,13 @@ def rewind_other_rows(context: ApplyContext, command: RewindOtherRows) -> Reply:
         return Reply(replayed=True)
     clock = JobClock(state)
     for letter, correct in _BY_LETTER:
-        start = max(prefix + letter, state.rewinding.cursor + b"\0")
+        start = max(prefix + letter, prefix + state.rewinding.cursor + b"\0")
         # The audit log has its newest rows first, so only its beginning is wrong.
         end = prefix + letter + audit.place(context.time_ms) if correct is _correct_audit_row else keys.prefix_end(prefix + letter)
         if start < end and (rows := context.txn.scan(keys.META, start, end, command.limit)):
             for key, row in rows:
                 correct(context, clock, key, row)
-            state.rewinding = replace(state.rewinding, cursor=rows[-1][0])
+            state.rewinding = replace(state.rewinding, cursor=rows[-1][0][len(prefix) :])
             return Reply(cursor=rows[-1][0])
     return Reply()
 

@@ -47,10 +47,11 @@ class RewindSteps:
     async def run(self) -> None:
         """Correct the remaining rows. Raise `Unavailable` or `OutcomeUnknown` if the leadership or the rewind has changed."""
         while (rewinding := self._state().rewinding) is not None:
+            cursor = rewinding.cursor and keys.group_prefix(self._group) + rewinding.cursor
             if rewinding.stage == SCHEDULES:
-                await self._correct_schedules(rewinding.cursor)
+                await self._correct_schedules(cursor)
             elif rewinding.stage == JOBS:
-                await self._correct_jobs(rewinding.cursor)
+                await self._correct_jobs(cursor)
             elif not (await self._propose([RewindOtherRows(_OTHER_ROWS_PER_STEP)]))[0].cursor:
                 await self._replicas.propose_first(self._group, EndRewind(self._number)).future
                 return
@@ -88,7 +89,7 @@ class RewindSteps:
             planned = {name: command async for name in paced(names) if (command := self._plan(*name)) is not None}
             replies = await self._propose(list(planned.values()))
             if not (names := [name for name, reply in zip(planned, replies, strict=True) if reply.refusal]):
-                await self._propose([AdvanceRewind(self._number, SCHEDULES, rows[-1][0])])
+                await self._propose([AdvanceRewind(self._number, SCHEDULES, rows[-1][0][2:])])
                 return
 
     def _affected_runs(self, schedule_id: bytes) -> Iterator[list[JobState]]:
@@ -119,7 +120,7 @@ class RewindSteps:
             cursor = rows[-1][0]
             if affected := self._affected([row for _, row in rows]):
                 break
-        await self._propose([*_in_batches(affected), AdvanceRewind(self._number, JOBS, cursor)])
+        await self._propose([*_in_batches(affected), AdvanceRewind(self._number, JOBS, cursor[2:])])
 
     def _affected(self, state_rows: Sequence[bytes]) -> list[JobState]:
         state = self._state()
