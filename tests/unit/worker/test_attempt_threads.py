@@ -38,12 +38,10 @@ async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_termina
     assert attempt.job._signs.lost_programs
 
 
-async def test_a_line_from_a_call_in_another_thread_names_the_job(monkeypatch):
-    monkeypatch.setattr(logging.Logger, "makeRecord", logging.Logger.makeRecord)
-    logs._add_job_to_records.__wrapped__()
-
+async def test_a_line_from_a_call_in_another_thread_names_the_job():
     def log():
         record = logging.root.makeRecord("shop", logging.INFO, "", 0, "hello", (), None)
+        logs.JobFieldsFilter().filter(record)
         return record.job_id, record.queue, record.attempt
 
     async def handler():
