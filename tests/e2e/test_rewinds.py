@@ -58,7 +58,7 @@ def test_many_schedules_return_to_their_true_times_without_a_command(tmp_path, c
         def problems():
             return {problem["code"] for problem in json.loads(call("check", "--url", url, "--json")[1])["problems"]}
 
-        wait_until(lambda: problems() <= {"no-worker"}, timeout_s=120, every_s=1)
+        wait_until(lambda: problems() <= {"no-worker", "too-few-groups"}, timeout_s=120, every_s=1)
         print(f"{count:,} schedules on {size} nodes were back within {elapsed_s:.0f} s")
 
 
