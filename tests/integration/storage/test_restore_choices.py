@@ -86,6 +86,7 @@ def test_an_earlier_life_of_the_cluster_does_not_make_a_time_ambiguous(backup, r
     asyncio.run(run_cluster(backup, "prod", 0, 100))
     _, job_ids = asyncio.run(run_cluster(backup, "prod", 150, 200))
     assert restore(at_ms=START_MS + 160_000)[0] == job_ids
+    assert "after an earlier restore" in restore()[1]
 
 
 def test_a_trial_that_ended_before_its_first_base_copy_is_not_damage(backup, restore, call):
@@ -396,3 +397,16 @@ def test_everything_but_the_lost_blobs_can_be_restored_and_those_are_listed(back
     restored, out = restore("--skip-missing-blobs")
     assert restored == job_ids and [copy for copy in copies if copy.name in out] == copies[:lost_count]
     assert [blob.name for blob in tmp_path.glob("data/blobs/*/*/*")] == [copy.name for copy in copies[lost_count:]]
+
+
+def test_a_one_off_backup_is_named_as_such_if_a_time_or_timeline_is_given(backup, restore, call):
+    async def run():
+        async with open_test_node(settings={"cluster": {"name": "prod", "group_count": 2}}) as node:
+            job_ids = await create(node, "one-off")
+            await back_up(node, backup)
+            return job_ids
+
+    job_ids = asyncio.run(run())
+    for error in (restore(at_ms=START_MS)[1], restore("--timeline", "00")[1], call("verify", backup, "--timeline", "00")[2]):
+        assert "this is a one-off backup" in error and "without --at or --timeline" in error
+    assert restore()[0] == job_ids

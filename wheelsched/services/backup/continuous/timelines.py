@@ -19,7 +19,7 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.pacer import pace
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.layout import BaseCopy, DamagedFile, GroupHead, LogChain, LogSegment, NewerFile
-from wheelsched.services.backup.format import BackupUnusable, group_name
+from wheelsched.services.backup.format import MANIFEST, BackupUnusable, group_name
 from wheelsched.store.object_store import ObjectStore
 
 # A running cluster of release 0.3 may replace a head between the listing and the read.
@@ -147,6 +147,10 @@ async def timeline_ids(objects: ObjectStore) -> list[str]:
 async def read_timelines(objects: ObjectStore, only: str | None = None) -> list[Timeline]:
     """Return the timelines in a store, with the most recent last. Raise `BackupUnusable` if there is none, or none with the id `only`."""
     ids = await timeline_ids(objects)
+    if not ids and not await objects.was_never_written() and await objects.size(MANIFEST) is not None:
+        raise BackupUnusable(
+            "this is a one-off backup, so verify or restore it without --at or --timeline; to choose a time, give the cluster's backups.url"
+        )
     if not ids:
         raise BackupUnusable("there is no continuous backup here; give the cluster's backups.url")
     if only is not None and only not in ids:
@@ -285,7 +289,10 @@ def choose_timeline(timelines: Sequence[Timeline], at_ms: int | None, cluster: s
     has_right_name = len(names) == 1 or (bool(chosen.heads) and chosen.about.cluster == cluster)
     if has_right_name and all(at_ms is not None and _is_ruled_out(other, chosen, at_ms) for other in finished if other is not chosen):
         return chosen
-    raise BackupUnusable(f"several clusters have written here, or a clock went back, so choose one with --timeline: {described}")
+    raise BackupUnusable(
+        "there are several timelines, as after an earlier restore, a clock that went back or another cluster's backup here, "
+        f"so choose one with --timeline: {described}"
+    )
 
 
 def _is_ruled_out(other: Timeline, chosen: Timeline, at_ms: int) -> bool:
