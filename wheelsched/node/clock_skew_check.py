@@ -58,8 +58,10 @@ class ClockSkewMonitor:
         if is_off != self.is_off:
             self.is_off = is_off
             offset_ms = self.offsets.majority_offset_ms(wall_ms=clock.wall_ms(), mono_ms=mono_ms)
-            event = "clock_off" if is_off else "clock_agrees"
-            log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
+            if is_off:
+                log.warning("clock_off", majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
+            else:
+                log.warning("clock_agrees", majority_is_ahead_ms=offset_ms)
 
     def is_confirmed(self) -> bool:
         """Return whether most of the cluster's clocks are known to agree with the time that this node uses."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from structlog.testing import capture_logs
+
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, VirtualClock
@@ -71,6 +73,20 @@ def test_a_clock_that_most_others_contradict_is_off() -> None:
     guard.clock.believe()
     guard.check()
     assert not guard.is_off
+
+
+def test_only_a_clock_that_is_still_off_is_logged_with_a_remedy() -> None:
+    machine = SteppedClock(START_MS)
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
+    for peer in (2, 3):
+        _told(guard.offsets, machine, peer, ahead_ms=0)
+    guard.check()
+    with capture_logs() as logs:
+        for step_ms in (-2_000, 2_000):
+            machine.step_wall(ms=step_ms)
+            guard.clock.believe()
+            guard.check()
+    assert [(entry["event"], "remedy" in entry) for entry in logs] == [("clock_off", True), ("clock_agrees", False)]
 
 
 def test_the_offset_of_a_file_is_added_to_the_wall_clock_alone(tmp_path: Path) -> None:
