@@ -127,6 +127,27 @@ def test_the_django_example_passes_its_synchronous_tests(tmp_path: Path, request
     assert f"Ran {count} tests" in project.run("manage.py", "test")
 
 
+READ_THEN_WRITE = """
+import contextlib, sqlite3
+from django.db import transaction
+from shop.models import Order
+
+relay = sqlite3.connect("shop.sqlite3", timeout=0)
+with transaction.atomic():
+    Order.objects.count()
+    with contextlib.suppress(sqlite3.OperationalError):  # A real relay waits for the lock.
+        relay.execute("DELETE FROM wheelsched_outbox")
+    Order.objects.create(email="ada@example.com")
+print("orders:", Order.objects.count())
+"""
+
+
+def test_a_write_of_the_relay_does_not_fail_the_django_examples_transaction_on_sqlite(tmp_path: Path) -> None:
+    project = Project("django_shop", tmp_path, DJANGO_PYTHON)
+    project.run("manage.py", "migrate")
+    assert "orders: 1" in project.run("manage.py", "shell", "-c", READ_THEN_WRITE)
+
+
 @pytest.mark.slow
 def test_the_django_worker_runs_orm_handlers_and_survives_a_database_restart(
     tmp_path: Path, postgres: PostgresServer, node: NodeProcess
