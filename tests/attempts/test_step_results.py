@@ -110,7 +110,7 @@ async def test_a_checkpoint_keeps_the_saved_steps_unless_it_clears_them():
         await job.save_checkpoint({**copy, "position": 2})
         assert job.checkpoint == {"position": 2, "steps": {"charge": 1, "mail": 2}}
         for state in (3, None, {"steps": 3}):
-            with pytest.raises(TypeError, match="this job has saved steps"):
+            with pytest.raises(TypeError, match=r"this job has saved steps.* with other keys"):
                 await job.save_checkpoint(state)
         await job.save_checkpoint({"steps": {}})
         await job.save_checkpoint(3)

@@ -43,7 +43,9 @@ class Checkpoints:
         if not isinstance(steps := before.get(_STEPS), dict) or not steps:
             return checkpoint
         if not isinstance(state := decode_json(checkpoint), dict) or not isinstance(given := state.get(_STEPS, steps), dict):
-            raise TypeError('this job has saved steps, which its checkpoint keeps in "steps"; save a dictionary, such as {"position": 7}')
+            raise TypeError(
+                'this job has saved steps, which are kept in "steps"; save a dictionary with other keys, such as {"position": 7}'
+            )
         # The handler may have copied the checkpoint before this attempt's latest steps. Only an empty dictionary clears them.
         state[_STEPS] = given and {**{name: result for name, result in steps.items() if name in self._step_names}, **given}
         state.pop(_LOSSES, None)
