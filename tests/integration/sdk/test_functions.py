@@ -166,6 +166,14 @@ def test_celery_habits_name_their_replacement():
             call()
 
 
+@pytest.mark.parametrize(
+    ("name", "hint"), [("schedule", "options"), ("call_local", "a plain call"), ("send", "delay"), ("send_with_options", "options")]
+)
+def test_the_methods_of_huey_and_dramatiq_name_their_replacement(name, hint):
+    with pytest.raises(AttributeError, match=f"; use {hint}"):
+        getattr(App().function(needs_argument), name)
+
+
 @pytest.mark.parametrize("style", ["function", "task", "beside an unnamed handler"])
 def test_the_run_of_an_imported_schedule_reaches_its_handler(node, style):
     app = App()

@@ -25,8 +25,10 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 _ALTERNATIVES: Final = {
-    "apply_async": "options(delay_s=...).delay(...)",
+    **dict.fromkeys(("apply_async", "schedule", "send_with_options"), "options(delay_s=...).delay(...)"),
+    "send": "delay(...)",
     "apply": "a plain call",
+    "call_local": "a plain call",
     "run": "a plain call",
     "retry": "raise Retry(after_s=...)",
     "request": "current_job()",

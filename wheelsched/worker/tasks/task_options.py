@@ -18,7 +18,7 @@ _CHOICES: Final = {
     for member in get_args(hint)
     if get_origin(member) is Literal
 }
-_FROM_CELERY: Final = {
+_REPLACEMENTS: Final = {
     "args": "the payload",
     "kwargs": "the payload",
     "autoretry_for": "retry_on",
@@ -28,7 +28,10 @@ _FROM_CELERY: Final = {
     "expires": "start_deadline_s",
     "max_retries": "retry=RetryPolicy(max_attempts=...)",
     **{name: f"retry=RetryPolicy({name}=...)" for name in RetryPolicy.__struct_fields__},
+    "queue_name": "the decorator's first argument",
     "rate_limit": "the queue's setting rate_per_s",
+    "retries": "retry=RetryPolicy(max_attempts=...), which also counts the first attempt",
+    "retry_delay": "raise Retry(after_s=...), or retry=RetryPolicy(initial_backoff_s=...) for a random wait that grows",
     "soft_time_limit": "soft_timeout_s",
     "time_limit": "timeout_s",
 }
@@ -39,7 +42,7 @@ def check_names(task: str, options: Collection[str], known: Collection[str], pre
     for name in options:
         if name not in known:
             closest = difflib.get_close_matches(name, known, n=1)
-            hint = f"; use {_FROM_CELERY[name]}" if name in _FROM_CELERY else f"; did you mean {closest[0]!r}?" if closest else ""
+            hint = f"; use {_REPLACEMENTS[name]}" if name in _REPLACEMENTS else f"; did you mean {closest[0]!r}?" if closest else ""
             raise TypeError(f"task {task!r}: unknown option {prefix + name!r}{hint}")
 
 
