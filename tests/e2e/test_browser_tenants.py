@@ -20,12 +20,15 @@ NAMED = ("wren-stuck", "xeno-flood", "yarrow-full", "zephyr-hooks")
 @pytest.fixture
 def cluster(tmp_path):
     (tmp_path / "admin").write_text(ADMIN)
-    (tmp_path / "bucket").touch()  # no backup can be written below a file
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "bucket").symlink_to(tmp_path / "disk")
     settings = {"auth.mode": "token", "auth.admin_token_file": str(tmp_path / "admin"), "executor.allow_networks": ["127.0.0.0/8"]}
     settings |= {"backups.url": (tmp_path / "bucket").as_uri(), "backups.lag_max_s": 1}
     cluster = ClusterProcesses(tmp_path, group_count=4, settings=settings)
     try:
         cluster.start()
+        (tmp_path / "file").touch()
+        (tmp_path / "file").replace(tmp_path / "bucket")  # no backup can be written below a file
         yield cluster
     finally:
         cluster.kill()
