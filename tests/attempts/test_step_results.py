@@ -1,7 +1,9 @@
 """A step that has run is saved whatever its result, stays saved, and never gives the handler a wrong value."""
 
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, SecretStr, field_serializer
@@ -86,6 +88,20 @@ async def test_a_secret_stays_unusable_in_the_result_of_an_outer_step(kind):
 async def test_a_secret_that_its_model_reveals_and_text_that_looks_like_a_mask_are_saved():
     ends = await attempt_twice(RevealedLogin(password="x"), lambda login: login.password.get_secret_value(), RevealedLogin)
     assert [end.result for end in (*ends, *await attempt_twice("**********", str))] == ["x", "x", "**********", "**********"]
+
+
+class Change(BaseModel):
+    name: str | None = None
+    phone: str | None = None
+    at: datetime | None = None
+
+
+async def test_a_typed_result_keeps_which_fields_were_set_and_its_time_zones():
+    def use(changes):
+        return [sorted(changes[0].model_dump(exclude_unset=True)), str(changes[0].at.tzinfo)]
+
+    change = Change(name="Ada", at=datetime(2027, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo")))
+    assert [end.result for end in await attempt_twice([change], use, list[Change])] == [[["at", "name"], "Asia/Tokyo"]] * 2
 
 
 async def test_a_result_that_its_type_would_change_raises_until_the_type_is_corrected():

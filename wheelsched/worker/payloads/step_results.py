@@ -2,13 +2,15 @@
 
 A step that has run is saved whatever its result's type, so that it never runs again. What JSON cannot keep is recorded with the step as its
 *loss*, and every attempt gets an error in its place. A loss is `{"paths": [...]}` for parts of a result without a type, each path being a
-list of keys and indexes, or `{"type": NAME}` for a result that would not come back unchanged as that type.
+list of keys and indexes, or `{"type": NAME}` for a result that would not come back unchanged as that type. The loss
+`{"details": DETAILS}` is no error, because `details.py` restores it.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Collection, Generator, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
@@ -16,6 +18,7 @@ from wheelsched.client import ResultUnavailable
 from wheelsched.client.encoding import decode_json
 from wheelsched.client.values import to_plain
 from wheelsched.worker.outcomes import encode_result
+from wheelsched.worker.payloads.details import restore
 from wheelsched.worker.payloads.masked_secrets import disable_masked_secrets, find_masks
 from wheelsched.worker.payloads.schema import Schema
 
@@ -69,8 +72,11 @@ def _has_unrun_code(result: Any) -> bool:
 def _encode_typed(result: Any, schema: Schema) -> SavedStep:
     raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) else result)
     if not find_masks(result, raw):  # A secret's own class can raise when it is used, which leaves the rest of the result usable.
+        with suppress(Exception):
+            _, details = schema.prepare(result)
+            return SavedStep(raw, {"details": details} if details else None)
         try:
-            schema.prepare(result, is_result=True)
+            schema.prepare(result, is_result=True)  # The work is done, so it is enough if the result comes back equal.
         except Exception:
             return SavedStep(raw, {"type": schema.name})
     return SavedStep(raw)
@@ -129,7 +135,7 @@ def step_result(name: str, saved: SavedStep, schema: Schema) -> Any:
             f"step {name[:100]!r} is saved, but its result does not come back unchanged as a {schema.name}; pass its exact type, or none"
         )
     disable_masked_secrets(result)
-    return result
+    return restore(result, loss.get("details", {}))
 
 
 def _put(container: Any, path: _Path, value: Any) -> None:
