@@ -264,7 +264,7 @@ class RestoreReport(NamedTuple):
             yield f"left out: all later changes, which the backup has for some or all groups up to {format_instant(end_ms)}"
         if later is not None and later.counts:
             counts = ", ".join(f"{count:,} {kind}" for kind, count in sorted(later.counts.items()))
-            yield f"jobs after the restored time: {counts}; the created ones are lost, and the others will run again"
+            yield f"jobs after the restored time: {counts}; {later.describe_outcome()}"
             yield f"their ids are in {self.folder}; the lists are complete up to {format_instant(later.until_ms)}"
         if later is not None and later.is_cut_short:
             until = format_instant(later.until_ms)

@@ -5,6 +5,7 @@ import json
 import random
 import shutil
 import time
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -23,6 +24,7 @@ from wheelsched.model import keys
 from wheelsched.model.blobs import make_ref
 from wheelsched.model.rows import decode_state
 from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
+from wheelsched.services.backup.continuous.later_jobs import LaterJobs
 from wheelsched.store.damage import set_aside
 from wheelsched.store.rocks import RocksStore
 
@@ -152,7 +154,8 @@ def test_a_restore_lists_the_jobs_that_ran_or_were_created_later(backup, restore
 
     at_ms, jobs = asyncio.run(record())
     folder = tmp_path / "data/later-jobs"
-    assert f"their ids are in {folder}" in restore(at_ms=at_ms)[1]
+    assert f"their ids are in {folder}" in (report := restore(at_ms=at_ms)[1])
+    assert "the created ones are lost, and the others will run again" in report
     kinds = {"paid": "succeeded", "one": "succeeded", "failed": "dead", "unwanted": "cancelled", "paying": "started", "flow": "started"}
     kinds |= {"new": "created-unfinished", "brief": "created-finished"}
     assert {str(path.relative_to(folder)): path.read_text() for path in folder.glob("*/*/*")} == {
@@ -410,3 +413,8 @@ def test_a_one_off_backup_is_named_as_such_if_a_time_or_timeline_is_given(backup
     for error in (restore(at_ms=START_MS)[1], restore("--timeline", "00")[1], call("verify", backup, "--timeline", "00")[2]):
         assert "this is a one-off backup" in error and "without --at or --timeline" in error
     assert restore()[0] == job_ids
+
+
+@pytest.mark.parametrize(("kind", "outcome"), [("succeeded", "they will run again"), ("created-finished", "they are lost")])
+def test_a_restore_mentions_only_the_outcomes_that_its_later_jobs_have(kind, outcome):
+    assert LaterJobs(0, counts=Counter([kind])).describe_outcome() == outcome

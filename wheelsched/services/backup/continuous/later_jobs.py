@@ -39,6 +39,13 @@ class LaterJobs:
     is_cut_short: bool = False
     counts: Counter[str] = field(default_factory=Counter)
 
+    def describe_outcome(self) -> str:
+        """Say what the restore means for the listed jobs."""
+        are_created = [kind.startswith("created-") for kind in self.counts]
+        if not any(are_created):
+            return "they will run again"
+        return "they are lost" if all(are_created) else "the created ones are lost, and the others will run again"
+
 
 class _GroupChanges:
     """What has happened to one group's jobs since the time of the restore."""
