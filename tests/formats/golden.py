@@ -25,7 +25,7 @@ from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkCursorRow, SinkRow
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph
-from wheelsched.model.rewinds import OTHER_ROWS
+from wheelsched.model.rewinds import OTHER_ROWS, WrongSpan
 from wheelsched.model.rows import (
     GroupState,
     JobSpec,
@@ -477,9 +477,10 @@ class Writer:
             self._now_ms += self._rng.choice((0, 5, 1_000))
             draw = self._rng.choice((self._creates, self._creates_with_keys, self._claim, self._ends, self._change))
             self.enter(DATA, *draw(), c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
+        spans = (WrongSpan(wrong_ms, self._now_ms, 365 * DAY_MS),)
         self._now_ms -= 365 * DAY_MS
         for group in (DATA, META):
-            self.enter(group, c.BeginRewind(self._now_ms, leap_ms))
+            self.enter(group, c.BeginRewind(self._now_ms, leap_ms, spans))
         job_ids = [key[2:] for key, _ in self.replica.store.scan(keys.STATE, b"", b"", 100_000)]
         for start in range(0, len(job_ids), 200):
             self.enter(DATA, c.RewindJobs(job_ids[start : start + 200]))

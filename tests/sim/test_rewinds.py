@@ -17,6 +17,7 @@ from tests.integration.events.test_cluster import SINK, Receiver
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.services.rewind import steps
+from wheelsched.store import StoreFailed
 
 pytestmark = pytest.mark.virtual_time
 QUEUES = ("plain", "ordered", "tasks", "family", "ticks")
@@ -121,9 +122,13 @@ class Story:
             await asyncio.sleep(self.rng.choice((0, 0, 0.5)))
 
     async def crash(self, nodes):
+        failures = self.cluster.loop.failures
+        count_before = len(failures)
         for node in nodes:
             await node.crash(self.rng.random())
         await asyncio.sleep(self.rng.choice((0.1, 1)))
+        # Unlike a killed process, a crashed node still runs the callbacks of its aborted proposals, which find its store closed.
+        failures[count_before:] = [error for error in failures[count_before:] if not isinstance(error, StoreFailed)]
         for node in nodes:
             await node.start()
 

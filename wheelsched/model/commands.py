@@ -19,6 +19,7 @@ from wheelsched.core.job_logs import NumberedLine
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.events import QueueTroubleRow, SinkCursorRow, SinkRow
+from wheelsched.model.rewinds import WrongSpan
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextOccurrence, SkipRow, SuccessorOccurrence
 from wheelsched.model.tenants import TenantRow
@@ -699,10 +700,12 @@ class BeginRewind(Command, frozen=True, tag="rewind"):
 
     `now_ms`: the clock reading that the leader judged to be right. The command does nothing if the clock has stepped since.
     `leap_ms`: the true time at which the clock went wrong, or 0 if that is unknown.
+    `spans`: how far the clock was ahead at which times, as far as that was recorded.
     """
 
     now_ms: int
     leap_ms: int = 0
+    spans: tuple[WrongSpan, ...] = ()
 
 
 @traits(RepeatSafety.SAFE, since=8)

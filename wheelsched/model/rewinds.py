@@ -1,10 +1,11 @@
 """The stored form of a rewind, which sets a group's time back after a clock was ahead. Since format 8.
 
-`engine/rewind/` has the rules, and `services/rewinds.py` decides when to begin one and proposes its steps.
+`engine/rewind/` has the rules, and `services/rewind/` decides when to begin one and proposes its steps.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -16,6 +17,16 @@ SCHEDULES, JOBS, OTHER_ROWS = range(3)
 # A schedule's run that started at least this early runs again at its true time.
 RUN_AGAIN_IF_EARLY_MS: Final = 86_400_000
 REWINDS_REMEMBERED: Final = 8
+# A span also explains the times this close to it, because nodes notice a step at different moments, and a crash loses a span's end.
+_SPAN_SLACK_MS: Final = 60_000
+
+
+class WrongSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A period in which a clock ran from `from_ms` to `to_ms` without a step, and was at least `error_ms` ahead."""
+
+    from_ms: int
+    to_ms: int
+    error_ms: int
 
 
 class Rewinding(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -26,17 +37,38 @@ class Rewinding(msgspec.Struct, array_like=True, frozen=True, gc=False):
     leap_ms: int  # the true time at which the clock went wrong, or `to_ms` if that is unknown
     watermark_ms: int  # the watermark before; jobs up to it may have started
     order: int  # the creation order of the newest job before
+    written_ms: int  # the trusted time of the last entry before, or 0 if that is unknown
+    spans: tuple[WrongSpan, ...]  # empty if the clock's errors are unknown
     stage: int = SCHEDULES
     cursor: bytes = b""  # the last key that this stage has dealt with, without the group, which a restore may change
 
     def true_ms(self, wrong_ms: int) -> int:
-        """Return the true time at which the wrong clock showed `wrong_ms`. This keeps the order of any two times."""
-        return min(max(wrong_ms - self.from_ms + self.to_ms, self.leap_ms), self.to_ms)
+        """Return the latest true time at which the group's time can have been `wrong_ms`. This keeps the order of any two times."""
+        if not self.spans:
+            return self.to_ms
+        reached_ms = (min(wrong_ms, span.to_ms) - span.error_ms for span in self.spans if span.from_ms <= wrong_ms)
+        true_ms = max(reached_ms, default=_first_true_ms(self.spans))
+        if wrong_ms >= self.from_ms:
+            # The group's time stood still for any write after the correction. A trusted time that lags cannot rule one out.
+            is_lagging = self.written_ms < true_ms - CLOCK_STEP_BACK_MS_MAX
+            true_ms = self.to_ms if is_lagging else max(true_ms, self.written_ms)
+        return self._bounded(true_ms)
 
-    def error_ms(self, wrong_ms: int) -> int:
-        """Return how far to move back a delay that counts from `wrong_ms`.
+    def shown_at_ms(self, wrong_ms: int) -> int:
+        """Return the latest true time at which the clock can have shown `wrong_ms`.
 
-        If the clock has leapt again since then, the true time is unknown. The delay then begins anew, so that it cannot end early.
+        Without a record of that, this is the time of the rewind. A delay then begins anew, so that it cannot end early.
         """
-        has_leapt_again = wrong_ms - self.from_ms + self.to_ms < self.leap_ms - CLOCK_STEP_BACK_MS_MAX
-        return wrong_ms - (self.to_ms if has_leapt_again else self.true_ms(wrong_ms))
+        near = [span for span in self.spans if span.from_ms - _SPAN_SLACK_MS <= wrong_ms <= span.to_ms + _SPAN_SLACK_MS]
+        if not near:
+            return self.to_ms
+        return self._bounded(max((wrong_ms - span.error_ms for span in near if span.from_ms <= wrong_ms), default=_first_true_ms(near)))
+
+    def _bounded(self, true_ms: int) -> int:
+        return min(max(true_ms, self.leap_ms), self.to_ms)
+
+
+def _first_true_ms(spans: Sequence[WrongSpan]) -> int:
+    """Return the true time at which the clock showed the lowest time of these spans."""
+    lowest = min(spans, key=lambda span: span.from_ms)
+    return lowest.from_ms - lowest.error_ms

@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.clock import Clock
+from wheelsched.model.rewinds import WrongSpan
+from wheelsched.runtime.clock_history import ClockHistory
 
 STEP_MS_MAX: Final = 600_000  # Smaller steps are followed at once.
 SAVE_EVERY_MS: Final = 60_000  # After a crash, the time since the last save counts as downtime.
@@ -27,11 +29,13 @@ class Leap(msgspec.Struct, frozen=True):
     `to_ms`: the highest wall time seen under it.
     `is_corrected`: the clock has since stepped back by about as much, and is not behind. This tells a clock that was ahead from one that is
         an hour behind after a weekend's downtime.
+    `spans`: the errors that the clock had, once it is corrected.
     """
 
     from_ms: int
     to_ms: int
     is_corrected: bool = False
+    spans: tuple[WrongSpan, ...] = ()
 
 
 class _Step(msgspec.Struct):
@@ -50,6 +54,7 @@ class _Record(msgspec.Struct):
     steps: list[_Step] = []
     highest_wall_ms: int = 0
     undone: Leap | None = None
+    history: ClockHistory = msgspec.field(default_factory=ClockHistory)
 
 
 class TrustedTime:
@@ -96,9 +101,10 @@ class TrustedTime:
         step_ms = wall_ms - record.wall_ms - elapsed_ms
         record.wall_ms = wall_ms
         record.uptime_ms += elapsed_ms
+        has_stepped = record.history.add(wall_ms, record.uptime_ms)
         if self._has_begun and not record.steps and abs(step_ms) <= STEP_MS_MAX:
             return 0
-        self._update(step_ms)
+        self._update(step_ms, has_stepped=has_stepped)
         return self._doubted_ms()
 
     def leap(self) -> Leap | None:
@@ -106,7 +112,8 @@ class TrustedTime:
         is_behind = self.doubt_ms() < 0
         record = self._record
         if record.undone is not None and record.wall_ms < record.undone.to_ms:
-            return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=not is_behind)
+            spans = () if is_behind else record.history.spans_ahead(record.wall_ms, record.uptime_ms)
+            return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=not is_behind, spans=spans)
         from_ms = next((step.leap_from_ms for step in record.steps if step.leap_from_ms is not None), None)
         return None if from_ms is None else Leap(from_ms, record.highest_wall_ms)
 
@@ -116,6 +123,7 @@ class TrustedTime:
             for step in self._record.steps:
                 step.leap_from_ms = None
         self._record.undone = None
+        self._record.history.forget()
         self.save()
 
     def accept_wall_clock(self) -> None:
@@ -156,8 +164,8 @@ class TrustedTime:
     def _doubted_ms(self) -> int:
         return sum(step.size_ms for step in self._record.steps) if self._record.steps else 0
 
-    def _update(self, step_ms: int) -> None:
-        """Accept the steps that have lasted, and record `step_ms` if it is large."""
+    def _update(self, step_ms: int, *, has_stepped: bool) -> None:
+        """Accept the steps that have lasted, and record `step_ms` if it is large. Save a step of any size, which a rewind must know."""
         record, is_first = self._record, not self._has_begun
         if is_first:
             if not (stored_ms := self._stored_ms()):
@@ -168,7 +176,7 @@ class TrustedTime:
         record.highest_wall_ms = max(record.highest_wall_ms if record.steps else 0, record.wall_ms)
         if is_large := abs(step_ms) > STEP_MS_MAX:
             self._add_step(step_ms)
-        if is_large or is_first:
+        if is_large or is_first or has_stepped:
             self.save()
 
     def _add_step(self, size_ms: int) -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, YEAR_MS, open_site
+from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, MINUTE_MS, YEAR_MS, open_site
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.services.events import maintenance
 
@@ -40,6 +40,57 @@ async def test_a_delay_moves_back_and_a_given_time_stays(error_ms):
             assert -15 < site.seconds_until(job["created_at"]) <= site.seconds_until(job["updated_at"]) <= 0
         await site.restart(down_ms=3 * DAY_MS + HOUR_MS)
         assert {job["job_id"] for job in await site.drain()} == set(seconds)
+
+
+async def test_a_delay_and_a_timestamp_in_a_quiet_group_count_from_the_request():
+    async with open_site() as site:
+        await site.set_clocks(DAY_MS)
+        created_ms, job_id = site.now_ms, await site.create(delay_s=3_600)
+        await asyncio.sleep(120)
+        await site.correct_clocks()
+        job = await site.job(job_id)
+        assert 0 <= parse_instant(job["created_at"]) - created_ms < 1_000
+        assert 0 <= parse_instant(job["fire_at"]) - created_ms - HOUR_MS < 1_000
+
+
+@pytest.mark.parametrize(("before_s", "step_ms"), [(720, 11 * MINUTE_MS), (90, 30_000), (1, YEAR_MS), (1, -HOUR_MS)])
+async def test_delays_keep_their_ends_if_the_wrong_clock_steps_again(before_s, step_ms):
+    async with open_site() as site:
+        await site.set_clocks(DAY_MS)
+        await asyncio.sleep(before_s)
+        created = []
+        for error_ms in (DAY_MS, DAY_MS + step_ms):
+            await site.set_clocks(error_ms)
+            created.append((site.now_ms, await site.create(delay_s=3_600, job_key="k")))  # the key puts both in one group
+        await site.correct_clocks()
+        for created_ms, job_id in created:
+            assert 0 <= parse_instant((await site.job(job_id))["run_at"]) - created_ms - HOUR_MS < 1_000
+
+
+async def test_a_downtime_under_the_wrong_clock_makes_a_delay_late_by_no_more_than_its_length():
+    async with open_site() as site:
+        await site.set_clocks(DAY_MS)
+        created_ms, job_id = site.now_ms, await site.create(delay_s=3_600)
+        await site.restart(down_ms=2 * MINUTE_MS, error_ms=DAY_MS + 3 * MINUTE_MS)
+        await site.restart(down_ms=MINUTE_MS)
+        await site.wait_rewound()
+        assert 0 <= parse_instant((await site.job(job_id))["fire_at"]) - created_ms - HOUR_MS < 3 * MINUTE_MS + 15_000
+
+
+async def test_a_job_that_is_created_between_the_correction_and_the_rewind_is_not_dated_earlier():
+    async with open_site() as site:
+        await site.set_clocks(DAY_MS)
+        await site.create(job_key="k")
+        await site.drain()
+        await asyncio.sleep(30)
+        rewinds = site.cluster.face(1).rewinds
+        rewinds._is_clock_confirmed = lambda: False
+        site.step_clocks(0)
+        created_ms, job_id = site.now_ms, await site.create(job_key="k", start_deadline_s=20)
+        rewinds._is_clock_confirmed = lambda: True
+        await site.wait_rewound()
+        assert parse_instant((await site.job(job_id))["created_at"]) >= created_ms
+        assert [job["job_id"] for job in await site.claim()] == [job_id]
 
 
 async def test_started_jobs_keep_their_leases_and_keys_and_get_true_times():

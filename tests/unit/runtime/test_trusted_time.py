@@ -2,6 +2,8 @@
 
 import pytest
 
+from wheelsched.model.rewinds import WrongSpan
+from wheelsched.runtime.clock_history import SPANS_MAX
 from wheelsched.runtime.trusted_time import SAVE_EVERY_MS, STEP_MS_MAX, STEPS_MAX, Leap, TrustedTime
 
 START_MS, HOUR_MS, DAY_MS = 1_800_000_000_000, 3_600_000, 86_400_000
@@ -126,7 +128,8 @@ def test_a_leap_stays_recorded_across_restarts_and_after_its_correction_until_it
     assert machine.time.leap() == Leap(START_MS, START_MS + YEAR_MS + HOUR_MS)
     machine.run(0, 0)
     machine.boot(WEEKEND_MS)
-    assert machine.time.leap() == Leap(START_MS, START_MS + YEAR_MS + HOUR_MS, is_corrected=True)
+    span = WrongSpan(START_MS + YEAR_MS, START_MS + YEAR_MS + HOUR_MS, YEAR_MS - WEEKEND_MS)  # a downtime looks like a step
+    assert machine.time.leap() == Leap(START_MS, span.to_ms, is_corrected=True, spans=(span,))
     machine.time.forget_leap()
     machine.run(WEEKEND_MS)
     machine.boot()
@@ -152,6 +155,15 @@ def test_whether_a_step_back_after_a_weekend_of_downtime_corrects_a_leap(boot_er
         assert machine.run(1_000, error_ms) == -WEEKEND_MS
     leap = machine.time.leap()
     assert (leap is not None and leap.is_corrected) == is_corrected
+
+
+def test_a_corrected_leap_has_the_errors_after_its_latest_steps_even_after_a_crash():
+    machine = Machine()
+    errors_ms = [DAY_MS + number * 5_000 for number in range(2 * SPANS_MAX)]
+    for error_ms in errors_ms:
+        machine.run(1_000, error_ms)
+    machine.boot(error_ms=0)
+    assert [span.error_ms for span in machine.time.leap().spans] == errors_ms[-SPANS_MAX:]
 
 
 def test_an_operator_can_make_the_wall_time_trusted():

@@ -55,6 +55,7 @@ class JobClock:
         self._state = state
         self._rewinding = state.rewinding
         self._limit_ms = state.time_ms if job is None else _limit_ms(state, job)
+        self._delay_from_ms = 0 if job is None else delay_from_ms(job)
 
     def is_wrong(self, stamp_ms: int) -> bool:
         return stamp_ms > self._limit_ms
@@ -67,7 +68,12 @@ class JobClock:
         """Return the true end of a delay that began at the stamp `from_ms`."""
         if due_ms == from_ms:
             return self.true_ms(due_ms)
-        return max(due_ms - self._rewinding.error_ms(from_ms), 0) if from_ms > self._limit_ms else due_ms
+        if not self.is_wrong(from_ms):
+            return due_ms
+        began_ms = self._rewinding.shown_at_ms(from_ms)
+        if from_ms != self._delay_from_ms:  # any other stamp may be the group's time, which can have stood still
+            began_ms = max(began_ms, self._rewinding.true_ms(from_ms))
+        return max(due_ms - from_ms + began_ms, 0)
 
     def corrected(self, job: JobState, window_ms: int) -> JobState:
         """Return the job's state with true times. A job that may have reached a worker keeps its idempotency key."""

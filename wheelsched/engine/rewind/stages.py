@@ -28,7 +28,8 @@ def begin(context: ApplyContext, command: BeginRewind) -> Reply:
     state, now_ms = context.group_state, context.stamp_ms
     if state.time_ms - now_ms <= CLOCK_STEP_BACK_MS_MAX or abs(command.now_ms - now_ms) > CLOCK_STEP_BACK_MS_MAX:
         return Reply(replayed=True)
-    state.rewinding = Rewinding(state.time_ms, now_ms, min(command.leap_ms or now_ms, now_ms), state.fired_ms, state.order)
+    leap_ms = min(command.leap_ms or now_ms, now_ms)
+    state.rewinding = Rewinding(state.time_ms, now_ms, leap_ms, state.fired_ms, state.order, state.trusted_ms, command.spans)
     state.rewind_count += 1
     state.rewound_to_ms = (*(min(to_ms, now_ms) for to_ms in state.rewound_to_ms), now_ms)[-REWINDS_REMEMBERED:]
     state.time_ms = context.time_ms = now_ms

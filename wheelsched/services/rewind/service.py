@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.replication import MultiRaft
@@ -98,7 +99,9 @@ class RewindService:
         return leap if leap is not None and leap.is_corrected else None
 
     async def _report_leap(self) -> Leap | None:
-        return self._corrected_leap()
+        leap = self._corrected_leap()
+        # The errors are measured against this clock, so they are of no use to a node whose clock differs.
+        return leap if leap is None or self._is_clock_confirmed() else replace(leap, spans=())
 
     def _led_ahead(self, ahead_ms_min: int) -> dict[int, int]:
         """Return the time of each group that this node leads and may rewind, if it is more than `ahead_ms_min` ahead of the clock."""
@@ -114,9 +117,11 @@ class RewindService:
             return
         for group, time_ms in ahead.items():
             # After a crash, a leap lacks the time since it was last saved.
-            if from_ms := [leap.from_ms for leap in leaps if leap.from_ms <= now_ms + STEP_MS_MAX and time_ms <= leap.to_ms + STEP_MS_MAX]:
+            if reached := [leap for leap in leaps if leap.from_ms <= now_ms + STEP_MS_MAX and time_ms <= leap.to_ms + STEP_MS_MAX]:
+                # The node that ran for longest under the wrong clock knows most about its errors.
+                witness = max(reached, key=lambda leap: sum(span.to_ms - span.from_ms for span in leap.spans))
                 with suppress(Unavailable):
-                    self._begin(group, BeginRewind(now_ms, max(from_ms)))
+                    self._begin(group, BeginRewind(now_ms, max(leap.from_ms for leap in reached), witness.spans))
 
     def _begin(self, group: int, command: BeginRewind) -> asyncio.Future[list[Reply]]:
         if (future := self._beginning.get(group)) is None:
