@@ -17,6 +17,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
+from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.core.settings import SchedulerSettings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
@@ -528,8 +529,10 @@ class Dispatcher:
                     self._tracker.on_change(group, effect, ready, packed, touched)
                 case WatermarkAdvanced():
                     self.firing.on_watermark(group, effect.watermark_ms)
-                case RewindChanged() if group in self._led_terms:
-                    self._load_again(group)
+                case RewindChanged():
+                    self.queues.forget_lateness_after(self._clock.wall_ms() + CLOCK_STEP_BACK_MS_MAX)
+                    if group in self._led_terms:
+                        self._load_again(group)
                 case QueueChanged():
                     self._queue_changed(effect.tenant, effect.queue)
                 case QueueDropped():

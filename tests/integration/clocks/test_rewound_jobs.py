@@ -158,6 +158,19 @@ async def test_pauses_rates_tenants_and_the_audit_log_get_true_times():
         assert site.cluster.face(1).access.settings_of("acme").created_at_ms <= site.now_ms
 
 
+async def test_lateness_that_was_measured_under_the_wrong_clock_is_forgotten():
+    async with open_site() as site:
+        await site.create()
+        await site.set_clocks(YEAR_MS)
+        await site.create()
+        assert len(await site.drain()) == 2
+        await site.correct_clocks()
+        await site.create()
+        await site.drain()
+        assert (await site.call("GET", "/v1/queues/q"))["lateness"]["p99_s"] < 15
+        assert (await site.call("GET", "/v1/overview"))["lateness"]["precise"]["p99_s"] < 15
+
+
 async def test_the_feed_keeps_its_cursors_and_finds_and_expires_events_by_the_true_time(monkeypatch):
     monkeypatch.setattr(maintenance, "_CHECK_EVERY_MS", 500)
     monkeypatch.setattr(maintenance, "_TRIM_EVERY_MS", 500)

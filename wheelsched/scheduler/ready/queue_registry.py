@@ -122,6 +122,14 @@ class QueueRegistry:
         if tenant in self.hours:
             self.hours[tenant] = TenantActivityHistory()
 
+    def forget_lateness_after(self, now_ms: int) -> None:
+        """Drop the lateness that was measured under a clock which was ahead of `now_ms`."""
+        for queue in self:
+            queue.activity.lateness.forget_after(now_ms)
+        for hour in self.hours.values():
+            for samples in hour.lateness:
+                samples.forget_after(now_ms)
+
     def of_tenant(self, tenant: str) -> Collection[QueueState]:
         return self._by_tenant.get(tenant, {}).values()
 

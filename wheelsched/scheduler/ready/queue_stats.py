@@ -30,10 +30,11 @@ Quantiles = tuple[float, float]  # p50 and p99, seconds
 class LatenessSamples:
     """A bounded sample of how late the most recent jobs started."""
 
-    __slots__ = ("_samples",)
+    __slots__ = ("_latest_ms", "_samples")
 
     def __init__(self) -> None:
         self._samples: deque[tuple[int, int]] | tuple[()] = ()  # even an empty deque takes 760 bytes, and most queues are idle
+        self._latest_ms = 0  # no sample has a later start
 
     def __len__(self) -> int:
         return len(self._samples)
@@ -44,6 +45,13 @@ class LatenessSamples:
         while samples and samples[0][0] < started_at_ms - LATENESS_WINDOW_MS:
             samples.popleft()
         samples.extend(repeat((started_at_ms, late_ms), count))
+        self._latest_ms = max(self._latest_ms, started_at_ms)
+
+    def forget_after(self, now_ms: int) -> None:
+        """Drop the samples that a clock which was ahead has dated after `now_ms`."""
+        if self._latest_ms > now_ms:
+            self._latest_ms = now_ms
+            self._samples = deque((sample for sample in self._samples if sample[0] <= now_ms), maxlen=_LATENESS_SAMPLES_MAX)
 
     def quantiles(self, now_ms: int) -> Quantiles | None:
         """Return the p50 and p99 of lateness over the last five minutes, in seconds, or None if no job started."""
