@@ -146,7 +146,7 @@ def deploy_after_a_rejected_step(scene: Scene) -> bool:
     """Deploy while a handler cleans up after a step that could not be saved."""
     point, record = f"invoices.{scene.rng.choice(STEPS)}", scene.deployment.record
     with _POINT_LOCKS[f"{point}.result"]:
-        faults.arm(record, f"{point}.result", faults.TOO_LARGE)
+        faults.arm(record, f"{point}.result", faults.NOT_JSON)
         try:
             return deploy_during(scene, f"{point}.rejected")
         finally:

@@ -67,7 +67,8 @@ async def pass_async(job, point):
 def spoil(job, point, result):
     """Return `result`, or a value that cannot be stored if `point` has such a fault."""
     fault = faults.take(record, f"{job.queue}.{point}", run_of(job))
-    return {faults.TOO_LARGE: "x" * 70_000, faults.NOT_JSON: object()}.get(fault, result)
+    # A step that returns a function counts as not having run. Any other object would be saved, and fail every attempt that uses it.
+    return {faults.TOO_LARGE: "x" * 70_000, faults.NOT_JSON: print}.get(fault, result)
 
 
 @app.on_start
