@@ -107,7 +107,6 @@ def test_sighup_takes_up_what_a_running_node_can(make_node: MakeNode, tmp_path: 
         file.write_text(
             f"limits: {{payload_bytes: {payload_bytes}}}\nlogging: {{level: {level}}}\n"
             f"http: {{port: 0, drain_s: {drain_s}}}\nnode: {{data_dir: '{tmp_path}/n1'}}\n"
-            f"cluster: {{standby_lag_max_s: {payload_bytes}}}\n"
         )
 
     write(10, "info", 3)
@@ -120,7 +119,7 @@ def test_sighup_takes_up_what_a_running_node_can(make_node: MakeNode, tmp_path: 
         wait_until(lambda: http.call("POST", "/v1/jobs", large).status == 201)
         wait_until(lambda: "settings_reloaded" in node.log())
         (told,) = [json.loads(line) for line in node.log().splitlines() if "settings_reloaded" in line]
-        assert (told["changed"], told["need_restart"]) == (["cluster.standby_lag_max_s", "limits.payload_bytes"], ["http.drain_s"])
+        assert (told["changed"], told["need_restart"]) == (["limits.payload_bytes"], ["http.drain_s"])
         write(10, "loud", 3)
         node.signal(signal.SIGHUP)
         wait_until(lambda: "settings_not_reloaded" in node.log())

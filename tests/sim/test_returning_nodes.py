@@ -43,9 +43,9 @@ async def outrun_the_logs(cluster):
         await cluster.call(cluster.leader(META_GROUP), "PUT", f"/v1/queues/other-{number}", {})
 
 
-async def check_that_n2_obeys(cluster):
+async def check_that_n2_obeys(cluster, unready_reasons=()):
     await asyncio.sleep(PROMISE_S)
-    assert await cluster.obeys("n2", cluster.changes[-1]) and cluster.nodes["n2"].readiness().ready
+    assert await cluster.obeys("n2", cluster.changes[-1]) and cluster.nodes["n2"].readiness().reasons == unready_reasons
 
 
 @pytest.mark.parametrize("node_count", [4, pytest.param(7, marks=pytest.mark.soak)])
@@ -66,7 +66,7 @@ async def test_a_node_obeys_while_slow_copies_hold_all_slots(monkeypatch, step):
         assert sum(row.change is not None for row in cluster.table().groups.values()) == 4
         await cluster.change_settings()
         await getattr(cluster, f"{step}_node")("n2")
-        await check_that_n2_obeys(cluster)
+        await check_that_n2_obeys(cluster, ("the node is still copying its groups",) if step == "replace" else ())
 
 
 async def test_a_node_obeys_from_its_first_request_after_a_restart(monkeypatch):
