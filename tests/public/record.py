@@ -159,7 +159,7 @@ def is_public(cls: type) -> bool:
 def bound(cls: type, name: str) -> Any:
     """Return a member as an instance has it, so that a method's signature lacks `self`."""
     value = inspect.getattr_static(cls, name)
-    return value.__get__(object()) if inspect.isfunction(value) else getattr(cls, name)
+    return value.__get__(object()) if inspect.isfunction(value) or inspect.iscoroutinefunction(value) else getattr(cls, name)
 
 
 def assigned_attributes(cls: type) -> list[str]:

@@ -12,7 +12,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -33,6 +33,7 @@ from wheelsched.core.masking import masked_url
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.worker import framework_defaults, handover
 from wheelsched.worker.app_options import check_access_names
+from wheelsched.worker.async_methods import on_call
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
@@ -438,10 +439,15 @@ class App(LoadableApp):
         if (runner := self._runner) is not None:
             runner.stop()
 
-    def serve(
+    def _expect_run(self) -> None:
+        if self._has_run_ended:
+            self._is_stop_requested = self._has_run_ended = False
+
+    @on_call(_expect_run)  # A `stop` may come before the task that awaits this has started.
+    async def serve(
         self, *, url: str | None = None, concurrency: int | None = None, name: str | None = None, **access: Unpack[AccessOptions]
-    ) -> Coroutine[Any, Any, None]:
-        """Run the worker on the current event loop until `stop` is called, then let running handlers finish. Await the result.
+    ) -> None:
+        """Run the worker on the current event loop until `stop` is called, then let running handlers finish.
 
         This installs no signal handlers. If it is cancelled, running jobs are retried when their leases expire. Raises
         `RestartNeeded` when the worker has reached `max_jobs`, `max_memory_mb` or `max_abandoned`.
@@ -454,14 +460,6 @@ class App(LoadableApp):
         mask_token(access)
         url = url and masked_url(url)
         check_access_names(App.serve, access)
-        self._expect_run()
-        return self._serve(url, concurrency, name, access)
-
-    def _expect_run(self) -> None:
-        if self._has_run_ended:
-            self._is_stop_requested = self._has_run_ended = False
-
-    async def _serve(self, url: str | None, concurrency: int | None, name: str | None, access: AccessOptions) -> None:
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         for task in members_of(self._tasks.values()):

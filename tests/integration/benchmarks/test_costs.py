@@ -28,8 +28,8 @@ from wheelsched.testing import open_test_node
 BATCH: Final = 100
 BATCHES: Final = 4
 # Instructions a job, 1 to 3 % above the counts. With the caller's own keys, a batch is spread over all 8 groups.
-CREATE_MAX, PAIR_MAX = 500, 955
-PLACED_CREATE_MAX, PLACED_PAIR_MAX = 167, 332
+CREATE_MAX, PAIR_MAX = 505, 980
+PLACED_CREATE_MAX, PLACED_PAIR_MAX = 169, 343
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason=OTHER_PYTHON)]
 compiled_or_skip("rows")

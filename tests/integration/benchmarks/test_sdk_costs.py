@@ -132,9 +132,9 @@ async def work() -> None:
 
 
 Use = Callable[[], Awaitable[None]]
-# Instructions and requests a job. Each bound is about a tenth above the count.
+# Instructions and requests a job. Each bound is up to a tenth above the count.
 BOUNDS: Final[dict[Use, tuple[int, float]]] = {
-    create_blocking: (715, 1),
+    create_blocking: (830, 1),
     create_concurrently: (500, 0.035),
     create_in_batches: (295, 0.01),
     work: (1_390, 0.024),

@@ -20,6 +20,7 @@ from wheelsched.client.job_options import reject_job_as_payload, work_of
 from wheelsched.client.schedules import DefaultZone
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
+from wheelsched.worker.async_methods import needs_loop
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import RetryRules, attempts_of, missing_options
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
@@ -28,7 +29,6 @@ from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
 from wheelsched.worker.payloads.stored_details import with_details
 from wheelsched.worker.tasks.arguments import FunctionTypes
-from wheelsched.worker.tasks.needs_loop import needs_loop
 from wheelsched.worker.tasks.signature import HandlerTypes
 from wheelsched.worker.tasks.stray_jobs import (
     DJANGO_LABEL,
