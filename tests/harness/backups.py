@@ -15,7 +15,7 @@ from wheelsched.model.rows import GroupState, decode_state
 from wheelsched.services.backup.continuous.rebuild import TimelineReader
 from wheelsched.services.backup.continuous.timelines import read_timelines
 from wheelsched.services.backup.format import BackupGroupReader, RebuiltManifest
-from wheelsched.services.storage_owner import OWNER_NAME
+from wheelsched.services.blobs.storage_owner import OWNER_NAME
 
 
 class BucketRequest(NamedTuple):

@@ -20,7 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 from obstore.store import from_url
 
-from wheelsched.services.storage_owner import OWNER_NAME
+from wheelsched.services.blobs.storage_owner import OWNER_NAME
 
 
 def store_url(folder: Path) -> str:

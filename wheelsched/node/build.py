@@ -49,7 +49,7 @@ from wheelsched.runtime.cache_sizes import FULL_SIZES, CacheSizes
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
-from wheelsched.services.storage_owner import obstacle_to_new_cluster
+from wheelsched.services.blobs.storage_owner import obstacle_to_new_cluster
 from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, damage
 from wheelsched.store.data_directory import DB_NAME, DirectoryIdentity
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED, exit_now

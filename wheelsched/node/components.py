@@ -41,9 +41,10 @@ from wheelsched.services.backup.backup_requests import BackupService, read_at_le
 from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.backup.detached import DetachedBackups
-from wheelsched.services.blobs.access import BlobAccess
+from wheelsched.services.blob_access import BlobAccess
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
+from wheelsched.services.blobs.storage_owner import DataIdentity
 from wheelsched.services.broadcasts.service import BroadcastService
 from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.bulk_tallies import BulkTallies
@@ -77,7 +78,6 @@ from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.rewind.service import RewindService
 from wheelsched.services.schedules import ScheduleService
-from wheelsched.services.storage_owner import DataIdentity
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer

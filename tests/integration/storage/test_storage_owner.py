@@ -14,7 +14,7 @@ from wheelsched.cluster.membership.bootstrap import BootstrapRefused
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.node import build, open_node
 from wheelsched.services.backup.continuous import service
-from wheelsched.services.storage_owner import OWNER_NAME
+from wheelsched.services.blobs.storage_owner import OWNER_NAME
 from wheelsched.store import DataDirectoryUnusable
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]

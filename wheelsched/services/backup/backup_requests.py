@@ -35,7 +35,7 @@ from wheelsched.services.backup import BackupManifest, take_backup
 from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, BackupSnapshotReadResponse, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
-from wheelsched.services.storage_owner import DataIdentity
+from wheelsched.services.blobs.storage_owner import DataIdentity
 from wheelsched.store import Store
 from wheelsched.store.data_directory import BLOBS_NAME, DB_NAME
 from wheelsched.store.object_store import ObjectStore

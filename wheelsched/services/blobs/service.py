@@ -34,7 +34,7 @@ from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.blobs.leftovers import LeftoverBlobs
 from wheelsched.services.blobs.names import day_of
 from wheelsched.services.blobs.replicated import ReplicatedBlobs
-from wheelsched.services.storage_owner import DataIdentity, LocationOwnership
+from wheelsched.services.blobs.storage_owner import DataIdentity, LocationOwnership
 from wheelsched.store import Store
 from wheelsched.store.data_directory import BLOBS_NAME
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore

@@ -14,7 +14,7 @@ from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous.layout import seal
 from wheelsched.services.blobs.names import is_blob
 from wheelsched.services.blobs.service import SWEEP_EVERY_MS, SWEEP_RETRY_MS, BlobService
-from wheelsched.services.storage_owner import LocationOwnership
+from wheelsched.services.blobs.storage_owner import LocationOwnership
 from wheelsched.store.object_store import ObjectStore
 
 _DAY_MS: Final = 86_400_000

@@ -43,7 +43,7 @@ from wheelsched.services.backup.continuous.stopped_nodes import StoppedNodes
 from wheelsched.services.backup.continuous.timelines import read_heads
 from wheelsched.services.backup.format import BackupUnusable, group_name
 from wheelsched.services.blobs.service import BlobService
-from wheelsched.services.storage_owner import DataIdentity, LocationOwnership
+from wheelsched.services.blobs.storage_owner import DataIdentity, LocationOwnership
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 from wheelsched.store.object_store_errors import ObjectStoreError
