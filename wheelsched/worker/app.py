@@ -33,7 +33,6 @@ from wheelsched.core.masking import masked_url
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.worker import framework_defaults, handover
 from wheelsched.worker.app_options import check_access_names
-from wheelsched.worker.async_methods import on_call
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
@@ -41,6 +40,7 @@ from wheelsched.worker.execution.eager import Eager
 from wheelsched.worker.execution.loading import LoadableApp, load
 from wheelsched.worker.framework_defaults import FrameworkDefaults
 from wheelsched.worker.host import system
+from wheelsched.worker.host.async_methods import on_call
 from wheelsched.worker.host.default_executor import DefaultExecutor
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.running.settings import Limits, WorkerSettings

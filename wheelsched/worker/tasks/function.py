@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar,
 from wheelsched import client
 from wheelsched.client import JobOptions, NewJob
 from wheelsched.client.durations import Seconds
-from wheelsched.worker.async_methods import needs_loop
 from wheelsched.worker.attempt.current import CURRENT, current_job, local_claim, local_job
 from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.host.async_methods import needs_loop
 from wheelsched.worker.tasks.arguments import Arguments
 from wheelsched.worker.tasks.task import Task
 from wheelsched.worker.tasks.task_options import check_names

@@ -20,9 +20,9 @@ from wheelsched.client.job_options import reject_job_as_payload, work_of
 from wheelsched.client.schedules import DefaultZone
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
-from wheelsched.worker.async_methods import needs_loop
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import RetryRules, attempts_of, missing_options
+from wheelsched.worker.host.async_methods import needs_loop
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.payloads.producer import Call, Producer
