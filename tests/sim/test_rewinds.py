@@ -209,5 +209,5 @@ async def test_work_survives_leaps_and_failures_in_the_middle_of_rewinds(seed, m
         seen, story.events = {event["id"] for event in story.events}, []
         query, wanted = "from=2000-01-01T00:00:00Z", set(story.must_succeed)
         while (page := await story.call("GET", f"/v1/events?{query}&limit=1000"))["events"]:
-            assert {event["id"] for event in page["events"] if event["data"]["job_id"] in wanted} <= seen
+            assert {event["id"] for event in page["events"] if event["data"].get("job_id") in wanted} <= seen
             query = f"cursor={page['next_cursor']}"

@@ -28,7 +28,11 @@ class _HookedMethod:
 
 def on_call(hook: Callable[[Any], None]) -> Callable[[F], F]:
     """Return a decorator for an async method, each call of which first passes the instance to `hook`."""
-    return lambda method: cast(F, _HookedMethod(method, hook))
+
+    def decorate(method: F) -> F:
+        return cast(F, _HookedMethod(method, hook))
+
+    return decorate
 
 
 def needs_loop(blocking_name: str) -> Callable[[F], F]:
