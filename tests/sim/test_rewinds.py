@@ -21,7 +21,8 @@ from wheelsched.store import StoreFailed
 
 pytestmark = pytest.mark.virtual_time
 QUEUES = ("plain", "ordered", "tasks", "family", "ticks")
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 24))]
+# With seed 10 a rewind is interrupted by another, and with 23 one node's clock stays wrong for longer than the others'.
+SEEDS = [pytest.param(seed, marks=() if seed in (0, 10, 23) else pytest.mark.soak) for seed in range(24)]
 
 
 class Story:

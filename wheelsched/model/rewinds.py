@@ -41,12 +41,19 @@ class Rewinding(msgspec.Struct, array_like=True, frozen=True, gc=False):
     spans: tuple[WrongSpan, ...]  # empty if the clock's errors are unknown
     stage: int = SCHEDULES
     cursor: bytes = b""  # the last key that this stage has dealt with, without the group, which a restore may change
+    interrupted: tuple[Rewinding, ...] = ()  # the unfinished rewinds that this one has taken over, oldest first
 
     def true_ms(self, wrong_ms: int) -> int:
         """Return the latest true time at which the group's time can have been `wrong_ms`. This keeps the order of any two times."""
         if not self.spans:
             return self.to_ms
-        reached_ms = (min(wrong_ms, span.to_ms) - span.error_ms for span in self.spans if span.from_ms <= wrong_ms)
+        # Another node's clock may have stayed wrong for a little longer, so the highest span has no end.
+        highest_ms = max(span.to_ms for span in self.spans)
+        reached_ms = (
+            (wrong_ms if span.to_ms == highest_ms else min(wrong_ms, span.to_ms)) - span.error_ms
+            for span in self.spans
+            if span.from_ms <= wrong_ms
+        )
         true_ms = max(reached_ms, default=_first_true_ms(self.spans))
         if wrong_ms >= self.from_ms:
             # The group's time stood still for any write after the correction. A trusted time that lags cannot rule one out.

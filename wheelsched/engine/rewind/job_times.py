@@ -11,6 +11,7 @@ from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX, KEEP_KEYED_MS
 from wheelsched.engine.context import RETRYING, SCHEDULED, SUCCEEDED, placed
 from wheelsched.engine.schedules.row_lookups import BUFFERED
 from wheelsched.model.fan_out import OPEN, link_of
+from wheelsched.model.rewinds import Rewinding
 from wheelsched.model.rows import GroupState, JobState, delay_from_ms, idempotency_instant_ms
 
 _CREATED_AND_UNCHANGED: Final = 1  # a version
@@ -18,7 +19,7 @@ _CREATED_AND_UNCHANGED: Final = 1  # a version
 
 def is_affected(state: GroupState, job: JobState) -> bool:
     """Return whether the rewind in progress has yet to correct a job."""
-    limit_ms = _limit_ms(state, job)
+    _, limit_ms = _rewind_and_limit(state, job)
     if job.updated_at_ms > limit_ms or job.created_at_ms > limit_ms:
         return True
     # Neither firing a schedule's run nor a claim during the rewind leaves a wrong timestamp.
@@ -40,11 +41,18 @@ def _has_run(job: JobState) -> bool:
     return job.status != SCHEDULED or (job.run is not None and bool(job.run.flow) and job.first_started_at_ms > 0)
 
 
-def _limit_ms(state: GroupState, job: JobState) -> int:
-    """Return the time beyond which a job's timestamps are wrong. It stands still if it can, so that all such jobs keep their order."""
+def _rewind_and_limit(state: GroupState, job: JobState) -> tuple[Rewinding, int]:
+    """Return the rewind that converts a job's timestamps, and the time beyond which they are wrong.
+
+    For a job that has not changed since before a rewind, both stay the same even if that rewind is interrupted. All such jobs thus keep
+    their order, whenever each of them is corrected.
+    """
     assert state.rewinding is not None
-    is_untouched = job.version == _CREATED_AND_UNCHANGED and order_of(job.serial) <= state.rewinding.order
-    return state.rewinding.to_ms if is_untouched else state.time_ms
+    if job.version == _CREATED_AND_UNCHANGED:
+        for rewinding in (*state.rewinding.interrupted, state.rewinding):
+            if order_of(job.serial) <= rewinding.order:
+                return rewinding, rewinding.to_ms
+    return state.rewinding, state.time_ms
 
 
 class JobClock:
@@ -53,8 +61,7 @@ class JobClock:
     def __init__(self, state: GroupState, job: JobState | None = None) -> None:
         assert state.rewinding is not None
         self._state = state
-        self._rewinding = state.rewinding
-        self._limit_ms = state.time_ms if job is None else _limit_ms(state, job)
+        self._rewinding, self._limit_ms = (state.rewinding, state.time_ms) if job is None else _rewind_and_limit(state, job)
         self._delay_from_ms = 0 if job is None else delay_from_ms(job)
 
     def is_wrong(self, stamp_ms: int) -> bool:
@@ -125,8 +132,8 @@ class JobClock:
         moved_ms = self.moved_ms(job.fire_at_ms, job.updated_at_ms if self.is_wrong(job.updated_at_ms) else job.fire_at_ms)
         if job.fire_at_ms <= job.updated_at_ms:
             moved_ms = self.true_ms(job.fire_at_ms)
-        if job.fire_at_ms < job.run_at_ms:
-            return moved_ms
+        if job.fire_at_ms < job.run_at_ms or (job.job_key and run_at_ms <= self._rewinding.to_ms):
+            return moved_ms  # A time that has passed need not hold a job back, which could put it behind its key's next job.
         return max(moved_ms, run_at_ms if job.job_key else placed(job.job_id, run_at_ms, window_ms)[1])
 
     def _next_start_ms(self, job: JobState, due_ms: int) -> int:

@@ -29,7 +29,11 @@ def begin(context: ApplyContext, command: BeginRewind) -> Reply:
     if state.time_ms - now_ms <= CLOCK_STEP_BACK_MS_MAX or abs(command.now_ms - now_ms) > CLOCK_STEP_BACK_MS_MAX:
         return Reply(replayed=True)
     leap_ms = min(command.leap_ms or now_ms, now_ms)
-    state.rewinding = Rewinding(state.time_ms, now_ms, leap_ms, state.fired_ms, state.order, state.trusted_ms, command.spans)
+    interrupted = () if (before := state.rewinding) is None else (*before.interrupted, replace(before, cursor=b"", interrupted=()))
+    state.rewinding = replace(
+        Rewinding(state.time_ms, now_ms, leap_ms, state.fired_ms, state.order, state.trusted_ms, command.spans),
+        interrupted=interrupted[-REWINDS_REMEMBERED:],
+    )
     state.rewind_count += 1
     state.rewound_to_ms = (*(min(to_ms, now_ms) for to_ms in state.rewound_to_ms), now_ms)[-REWINDS_REMEMBERED:]
     state.time_ms = context.time_ms = now_ms
