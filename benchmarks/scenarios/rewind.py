@@ -7,6 +7,7 @@ rewind lasts until no job is due beyond the true day. Meanwhile one client keeps
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 import time
 from typing import Final, NamedTuple
@@ -43,6 +44,9 @@ def measure(jobs: int) -> Cost:
                 client.jobs.create_many([NewJob("later", {"number": number}, delay_s=_DAY_S) for number in numbers])
             clock.write_text("0")
             cpu_s, began_s = node.cpu_s(), time.monotonic()
+            # A job that is created before the node sees the correction has to wait for the rewind like the others.
+            while client.jobs.create("unclaimed").created_at.timestamp() > time.time() + _DAY_S:
+                time.sleep(0.05)
             round_trips_s: list[float] = []
             while _has_wrong_job(client):
                 if time.monotonic() - began_s > _TIMEOUT_S:
@@ -56,7 +60,8 @@ def measure(jobs: int) -> Cost:
 
 def _has_wrong_job(client: Client) -> bool:
     beyond = format_instant(int(time.time() + 2 * _DAY_S) * 1_000)
-    return b"job_id" in client.request("GET", f"/v1/jobs?queue=later&status=SCHEDULED&limit=1&from={beyond}")
+    page = json.loads(client.request("GET", f"/v1/jobs?queue=later&status=SCHEDULED&limit=1&from={beyond}"))
+    return bool(page["jobs"] or page["next_cursor"])  # A page is also empty if its jobs were moved while it was read.
 
 
 def _run_one_job(client: Client) -> float:
