@@ -4,8 +4,10 @@ import { once } from "node:events";
 import { createServer, type IncomingHttpHeaders } from "node:http";
 import type { AddressInfo } from "node:net";
 import type { TestContext } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
+import timers from "node:timers/promises";
 import { Client, type ClientOptions } from "wheelsched";
+
+const sleep = timers.setTimeout; // taken now, because a test may mock the timers
 
 export interface Received {
   method: string;
