@@ -59,6 +59,6 @@ def test_a_restore_from_the_old_timeline_warns_of_the_work_on_the_new_one(tmp_pa
     for shown in (restore(before), restore(before, "--timeline", old), restore(after, "--timeline", old)):
         assert f"from timeline {old}" in shown and f"may have continued on timeline {new}" in shown
     assert json.loads(restore(before, "--json"))["later_timelines"] == [new]
-    assert "or a clock went back" in restore(after)
+    assert "choose one with --timeline" in restore(after)
     shown = restore(after, "--timeline", new)
     assert f"from timeline {new}" in shown and "may have continued" not in shown
