@@ -23,12 +23,13 @@ def python_sources() -> GeneratedFiles:
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import api_tables, attempt_outcomes, job_states, limits, problems, settings
+    from codegen import api_tables, attempt_outcomes, imported_fields, job_states, limits, problems, settings
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
     yield from api_tables.files()
     yield from attempt_outcomes.files()
+    yield from imported_fields.files()
     yield from job_states.files()
     yield from limits.files()
     yield from problems.other_files()
