@@ -33,7 +33,7 @@ def files() -> GeneratedFiles:
         ["A job's delay", f"{limits.DELAY_S_MAX / _DAY_S:g} days"],
         ["A job's labels", f"{limits.LABELS_MAX}"],
         ["The text of a search by payload or error", f"{limits.SEARCH_TEXT_LENGTH_MAX} characters"],
-        ["An attempt's timeout", f"{limits.TIMEOUT_S_MAX / _DAY_S:g} days"],
+        ["An attempt's timeout", f"{limits.TIMEOUT_S_MAX / _DAY_S / 365:g} years, which stands for no limit"],
         ["An attempt's progress", _size(limits.PROGRESS_BYTES_MAX)],
         ["An attempt's error", f"{_size(limits.ERROR_BYTES_MAX)}. A longer one is truncated."],
         [

@@ -23,13 +23,14 @@ from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, EnqueueDeadline, is_outage
 from wheelsched.client.transport import Answer, Repeat, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX
+from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_MAX
 from wheelsched.core.masking import hides_frames
 
 DEFAULT_PORT: Final = 8080
 # These errors pass without anyone's help, for example when an election ends.
 TEMPORARY: Final = (Unavailable, OutcomeUnknown)
 _LEASE_S_DEFAULT: Final = 30.0
+_ATTEMPT_S_MIN: Final = 43_200
 # Enough tries to outlast a failover. Celery's `task_publish_retry_policy` repeats the whole series.
 _RETRIES: Final = 8
 _BACKOFF: Final = Backoff(initial_s=0.1, cap_s=1.0)
@@ -133,7 +134,7 @@ class Broker:
             lease_s=lease_s,
             request_s=_seconds(options, "socket_timeout"),
             connect_s=_seconds(options, "socket_connect_timeout") or _seconds(options, "socket_timeout"),
-            attempt_s=min(max(_seconds(options, "visibility_timeout") or 0, TIMEOUT_S_LONG), TIMEOUT_S_MAX),
+            attempt_s=min(max(_seconds(options, "visibility_timeout") or 0, _ATTEMPT_S_MIN), TIMEOUT_S_MAX),
             **files,
         )
 

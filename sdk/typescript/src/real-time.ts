@@ -11,3 +11,6 @@ import timerPromises from "node:timers/promises";
 export const { clearTimeout, setImmediate, setTimeout } = timers;
 export const { setImmediate: nextTurn, setTimeout: sleep } = timerPromises;
 export const { performance } = perfHooks;
+
+/** Node fires a longer timer at once. This is about 25 days. */
+export const TIMER_MS_MAX = 2 ** 31 - 1;

@@ -12,8 +12,8 @@ const OPTIONS = { handleSignals: false };
 const TIMEOUT = { timeout: 20_000 }; // This is below the grace period, so a close that waits for its own handler fails.
 
 /** Starts a fake node that has `count` jobs and accepts creates. It records each outcome. */
-async function nodeWithJobs(t: TestContext, count: number) {
-  const job = { queue: "q", labels: {}, timeout_s: 3600, attempt: 1 };
+async function nodeWithJobs(t: TestContext, count: number, timeoutS = 3600) {
+  const job = { queue: "q", labels: {}, timeout_s: timeoutS, attempt: 1 };
   const waiting = Array.from({ length: count }, (_, index) => ({ ...job, lease_token: `${index}`, payload: [index] }));
   const outcomes: Array<{ outcome: string; result?: unknown; error?: { type: string; message: string } }> = [];
   const { url, requests } = await fakeNode(t, ({ path, body }) => {
@@ -226,6 +226,18 @@ test("a time from a library or from outside a test's sandbox is sent as text", a
   for (const runAt of [runInNewContext("new Date(NaN)"), new LibraryTime(null)]) {
     await assert.rejects(client.jobs.create("q", 1, { runAt }), /RangeError: runAt is an invalid Date/);
   }
+});
+
+test("a timeout that is too long for Node's timers does not end the attempt", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 1, 3_153_600_000);
+  const q: sdk.Handler = async (_job, signal) => {
+    await new Promise((resolve) => setTimeout(resolve, 20));
+    void worker.close();
+    return signal.aborted;
+  };
+  const worker = new sdk.Worker(client, { q }, OPTIONS);
+  await worker.run();
+  assert.deepEqual([outcomes[0]?.outcome, outcomes[0]?.result], ["succeeded", false]);
 });
 
 test("an error from outside a test's sandbox keeps its type and message", TIMEOUT, async (t) => {

@@ -31,6 +31,18 @@ async def test_a_first_failure_is_retried_after_the_retry_period_and_a_second_is
             await client.jobs.redrive(job.job_id)
 
 
+async def test_an_attempt_with_the_longest_timeout_outlasts_a_week():
+    async with open_test_node() as node:
+        client = node.client
+        job = await client.jobs.create("q", timeout_s=3_153_600_000)
+        (claimed,) = await client.claim("q", lease_s=43_200)
+        for _ in range(16):
+            await node.advance(s=40_000)
+            await client.heartbeat(claimed.lease_token)
+        await client.complete(claimed.lease_token)
+        assert (await client.jobs.get(job.job_id)).status == "SUCCEEDED"
+
+
 async def create_late(node, age_s, **fields):
     body = {"queue": "q", "start_deadline_s": 60, "requested_at": format_instant(node.now - timedelta(seconds=age_s))}
     (result,) = decode_json(await node.client.request("POST", "/v1/jobs:batch", {"jobs": [body | fields]}))["results"]

@@ -63,7 +63,7 @@ def test_a_module_is_read_without_running_it() -> None:
         "queue": "reports",
         "payload": {"task": "shop.tasks.report", "args": [16, [True, None]], "kwargs": {"full": True}},
         "retry": {"max_attempts": 1},
-        "timeout_s": 43_200,
+        "timeout_s": 3_153_600_000,
         "start_deadline_s": 900,
     }
     assert [problem.place for problem in plan.problems] == ["line 21 (sunset)", "line 22", "line 23", "line 30"]
@@ -154,7 +154,7 @@ def test_the_json_form() -> None:
         "queue": "q",
         "payload": {"task": "t", "args": [1], "kwargs": {"b": 2}},
         "retry": {"max_attempts": 1},
-        "timeout_s": 43_200,
+        "timeout_s": 3_153_600_000,
     }
     assert planned(schedule={"every_s": 0.5 + 1}).every_s == 1.5
     assert planned(schedule={"timedelta": {"minutes": 2}}).every_s == 120
@@ -192,11 +192,13 @@ def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: 
 
 
 def test_options_without_a_counterpart_are_told() -> None:
-    schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 900000, "expires": "x"})
-    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 604_800
+    schedule = planned(
+        options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 4_000_000_000, "expires": "x"}
+    )
+    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 3_153_600_000
     description = " ".join(schedule.warnings)
     assert all(
-        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "900000 s becomes", "expires 'x'")
+        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "s becomes", "expires 'x'")
     )
     assert planned(options={"queue": "low prio"}).name == "a"
 

@@ -50,7 +50,7 @@ def test_a_debian_crontab_is_read_with_its_users_and_variables() -> None:
                 "env": {"SHELL": "/bin/sh", "PATH": "/usr/local/sbin:/usr/local/bin:/sbin:/bin:/usr/sbin:/usr/bin"},
             },
             "retry": {"max_attempts": 1},
-            "timeout_s": 43_200,
+            "timeout_s": 3_153_600_000,
         },
     }
     assert any("read as a system crontab" in note.what for note in plan.notes)

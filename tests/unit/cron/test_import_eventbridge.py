@@ -52,7 +52,7 @@ def test_a_schedule_is_read_with_all_its_members() -> None:
         "job_template": {
             "queue": "nightly-report",
             "payload": {"target": LAMBDA, "input": {"day": "yesterday", "n": 1}},
-            "timeout_s": 43_200,
+            "timeout_s": 3_153_600_000,
             "retry": {"max_attempts": 100},
             "start_deadline_s": 3600,
             "timing": {"class": "flexible", "window_s": 900},

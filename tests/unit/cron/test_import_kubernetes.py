@@ -103,7 +103,7 @@ def test_documents_and_lists_are_read_with_all_their_fields() -> None:
     assert sweep.place == "document 3, item 2, line 40 (sweep)"
     assert (sweep.overlap, sweep.missed_runs, sweep.paused) == ("replace", None, False)
     assert [container["image"] for container in sweep.job_template["payload"]["containers"]] == ["a:1", "b:1"]
-    assert sweep.job_template["retry"]["max_attempts"] == 7 and sweep.job_template["timeout_s"] == 43_200
+    assert sweep.job_template["retry"]["max_attempts"] == 7 and sweep.job_template["timeout_s"] == 3_153_600_000
     assert [note.what for note in plan.notes if "ConfigMap" in note.what] == ["skipped kind 'ConfigMap'"]
     assert any("kube-controller-manager" in note.what for note in plan.notes)
 
@@ -164,12 +164,10 @@ def test_what_cannot_be_taken_over_names_the_cronjob_and_the_member(schedule: st
 
 
 def test_limits_above_ours_are_told() -> None:
-    schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 900_000, "completions": 3})
-    assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 604_800
+    schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 4_000_000_000, "completions": 3})
+    assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 3_153_600_000
     description = " ".join(schedule.warnings)
-    assert (
-        "500 retries become 100 attempts" in description and "900000 s becomes 604800 s" in description and "completions 3" in description
-    )
+    assert "500 retries become 100 attempts" in description and "s becomes 3153600000 s" in description and "completions 3" in description
 
 
 def test_a_name_twice_is_a_problem_of_the_second() -> None:

@@ -4,7 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { OVERTIME_S_MIN } from "../generated/limits.js";
 import type { ClaimedJobInfo, ReleaseRequest } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
-import { sleep } from "../real-time.js";
+import { sleep, TIMER_MS_MAX } from "../real-time.js";
 import { AbortWatch } from "./abort-watch.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
@@ -94,7 +94,7 @@ export class Attempt {
   ): Promise<void> {
     const { job } = this;
     const { signal } = this.#abort;
-    this.#timers.push(setTimeout(() => this.stop("timeout"), job.timeoutS * 1000));
+    this.#after(job.timeoutS * 1000, () => this.stop("timeout"));
     const deadlineMs = performance.now() + job.timeoutS * 1000;
     let ending: Ending;
     try {
@@ -249,6 +249,12 @@ export class Attempt {
     this.#watch.abort(new StoppedError(reason));
   }
 
+  /** Sets a timer that ends with the attempt, and may be longer than Node's own. */
+  #after(delayMs: number, action: () => void): void {
+    const next = delayMs > TIMER_MS_MAX ? () => this.#after(delayMs - TIMER_MS_MAX, action) : action;
+    this.#timers.push(setTimeout(next, Math.min(delayMs, TIMER_MS_MAX)));
+  }
+
   /** Stops waiting, except after a timeout. A handler's success or fatal error stands, because its job will not run again. */
   #onStuck(reason: StopReason): void {
     const ending = this.#ending;
@@ -257,7 +263,7 @@ export class Attempt {
       this.#end(ending);
     } else if (reason === "timeout" && this.stopReason !== "lease-lost") {
       const leftMs = Math.max(this.job.timeoutS, OVERTIME_S_MIN) * 1000 - (ABANDON_MS.timeout ?? 0);
-      this.#timers.push(setTimeout(() => this.#onStuck("lease-lost"), leftMs));
+      this.#after(leftMs, () => this.#onStuck("lease-lost"));
       this.isAbandoned = true;
       this.#onAbandoned();
     } else {

@@ -272,8 +272,10 @@ function Bytes({ title, job, part, blob }) {
   return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? shown}</pre><${Problem} error=${error} /><//>`;
 }
 
+const NO_TIMEOUT_S = 3_153_600_000;
+
 function limitsOf({ retry: { max_attempts, for_s }, timeout_s }) {
-  const each = `of at most ${duration(timeout_s)}`;
+  const each = timeout_s >= NO_TIMEOUT_S ? "without a time limit" : `of at most ${duration(timeout_s)}`;
   return for_s == null ? `${count(max_attempts, "attempt")} ${each}` : `attempts ${each}, retried for ${duration(for_s)}`;
 }
 
