@@ -27,6 +27,7 @@ from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkCursorRow,
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph
 from wheelsched.model.rewinds import OTHER_ROWS, WrongSpan
 from wheelsched.model.rows import (
+    DEFAULTED_RETRY,
     GroupState,
     JobSpec,
     JobState,
@@ -36,6 +37,7 @@ from wheelsched.model.rows import (
     encode_row,
     encode_spec,
     status_of,
+    with_retry,
 )
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, SuccessorOccurrence
 from wheelsched.model.states import Outcome, Status
@@ -173,6 +175,7 @@ class Writer:
         if self._format > 7:
             self._doubt_the_clock()
             self._move_by_local_time()
+            self._retry_on_a_curve()
 
     def _move_by_local_time(self) -> None:
         """Decide an occurrence that has a local time ahead, undo that, and move the occurrence into the past."""
@@ -509,6 +512,20 @@ class Writer:
             lease = (job_id, 1, self.replica.states[DATA].fencing)
             defaults = c.SetDefaults(*lease, retry=(1, -1, -1), timeout_ms=10_800_000)
             self.enter(DATA, defaults, defaults, c.ExpireAttempt(*lease, Outcome.LEASE_EXPIRED, 0), defaults)
+
+    def _retry_on_a_curve(self) -> None:
+        """Retry with a list, an exact factor and a random one, which come from the job, an update and the queue."""
+        listed = (-1, -1, -1, -1, -1, -1, 0, 0, 7)
+        for retry in (listed, (4, 0, -1, -1, 1_500, 0), (2, 1_001, 5_000, -1, 1_500, 0), (2, -1, -1, -1, 3_000, -1)):
+            own, updated, plain = (self._rng.randbytes(16) for _ in range(3))
+            spec = encode_spec(JobSpec(defaulted=DEFAULTED_RETRY))
+            self.enter(DATA, c.Create(own, "a", "q", 1, -1, 0, 0, 0, encode_spec(with_retry(JobSpec(), retry)), b"1"))
+            self.enter(DATA, c.Create(updated, "a", "q", 1, -1, MINUTE_MS, 0, 0, spec, b"1"), c.UpdateJob(updated, "a", retry=retry))
+            self.enter(DATA, c.Create(plain, "a", "q", 1, -1, 0, 0, 0, spec, b"1"), c.RunNow(updated, "a"))
+            for attempt in (1, 2, 3):
+                for job_id in (own, updated, plain):
+                    self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w", retry=retry))
+                    self.enter(DATA, c.ExpireAttempt(job_id, attempt, self.replica.states[DATA].fencing, Outcome.LEASE_EXPIRED, 1 << 31))
 
     def _repair_flow(self) -> None:
         """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""

@@ -1,6 +1,7 @@
 """Responds with 503 to a request that needs a newer data format than the cluster uses, as during a rolling upgrade.
 
-The formats come from `since` on routes and on request fields (`core/schemas/declarations.py`), so a new format needs no change here.
+The formats come from `since` on routes and on request fields (`core/schemas/declarations.py`), except for the nested fields of a
+retry policy.
 """
 
 from __future__ import annotations
@@ -8,11 +9,33 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from wheelsched.api.context.request import Request
 from wheelsched.api.routes import Route
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.retry_policies import CURVE_FEATURE, CURVE_FIELDS, CURVES_SINCE
 from wheelsched.core.schemas import strict_json
 from wheelsched.node import Node
+
+
+class _RetryPlaces(msgspec.Struct):
+    """The places where a forwarded request can have a retry policy. A new job is checked when it is parsed."""
+
+    retry: dict[str, Any] | None = None
+    job_template: _RetryPlaces | None = None
+    tasks: dict[str, _RetryPlaces] | None = None
+
+    def has_curve(self) -> bool:
+        if self.retry and any(self.retry.get(name) is not None for name in CURVE_FIELDS):
+            return True
+        return any(place.has_curve() for place in (self.job_template, *(self.tasks or {}).values()) if place is not None)
+
+
+def _has_retry_curve(body: bytes) -> bool:
+    with suppress(ValueError, RecursionError):  # the handler reports it
+        return msgspec.json.decode(body, type=_RetryPlaces).has_curve()
+    return False
 
 
 def require_formats(node: Node, route: Route, request: Request) -> None:
@@ -22,6 +45,8 @@ def require_formats(node: Node, route: Route, request: Request) -> None:
     only one that knows the feature.
     """
     node.upgrade.require(route.since, f"{route.method} {route.path}")
+    if node.upgrade.format < CURVES_SINCE and route.body is not None and _has_retry_curve(request.body):
+        node.upgrade.require(CURVES_SINCE, CURVE_FEATURE)
     if route.body is None or not (pending := [field for field in route.gated_fields if field.since > node.upgrade.format]):
         return
     with suppress(InvalidRequest):  # the handler reports it

@@ -250,7 +250,8 @@ class Route:
     def __post_init__(self) -> None:
         if self.body is not None and issubclass(self.body, RequestModel) and self.scope is not Scope.READ:
             object.__setattr__(self, "gated_fields", tuple(each for each in declared_fields(self.body) if each.since))
-        object.__setattr__(self, "is_gated", bool(self.since or self.gated_fields))
+        forwards_retry = self.group is not None and not {"retry", "job_template"}.isdisjoint(getattr(self.body, "__struct_fields__", ()))
+        object.__setattr__(self, "is_gated", bool(self.since or self.gated_fields or forwards_retry))
         if self.method != "GET" and self.scope in (Scope.OPERATE, Scope.ADMIN):
             object.__setattr__(self, "action", self.operation_id)
 

@@ -37,6 +37,9 @@ ATTEMPTS_MAX = 100
 # The `max_attempts` of a job that retries for a period. It stops a job without a backoff, and marks such a job in its state row.
 RETRY_PERIOD_ATTEMPTS = 1_000_000
 BACKOFF_S_MAX = 31_622_400
+INITIAL_BACKOFF_S_DEFAULT, MAX_BACKOFF_S_DEFAULT = 10, 600
+RETRY_DELAYS_MAX = ATTEMPTS_MAX - 1  # the length of `retry.delays_s`
+RETRY_FACTOR_MAX = 100
 PAGE_DEFAULT, PAGE_MAX = 100, 1_000
 EVERY_S_MIN = 1
 # The end of the year 9899. A search for the next run looks decades ahead, and its result must still have a four-digit year.

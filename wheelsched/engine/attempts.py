@@ -53,6 +53,7 @@ from wheelsched.model.commands import (
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.idempotency import kept_for_its_occurrence
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
+from wheelsched.model.retry_curves import HAS_CURVE
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_attempt, decode_spec, done_key_of, encode_row, split_job
 from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
 
@@ -467,7 +468,8 @@ def _end_attempt(
     if status == RETRYING:
         if (cancelled := _end_if_replaced(context, before, outcome, error)) is not None:
             return cancelled
-        due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms, period_left_ms))
+        delay_ms = _retry_delay_ms(context, before, jitter, retry_after_ms, period_left_ms)
+        due_at_ms, held = context.settle_due(context.stamp_ms + delay_ms)
         after = replace(context.delayed(before, context.stamp_ms), status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
         context.wants_fire |= retry_after_ms == 0  # so that the claim which reported this result can get the job again at once
@@ -522,12 +524,33 @@ def _period_left_ms(context: ApplyContext, job: JobState) -> int | None:
     return job.first_started_at_ms + decode_spec(split_job(context.job_row(job))[0]).retry_for_ms - context.time_ms
 
 
-def _retry_delay_ms(before: JobState, jitter: int, retry_after_ms: int, period_left_ms: int | None) -> int:
+def _retry_delay_ms(context: ApplyContext, before: JobState, jitter: int, retry_after_ms: int, period_left_ms: int | None) -> int:
     """Return the delay before a retry. A backoff ends with the retry period, but a delay that was asked for is never shortened by it."""
+    if before.initial_backoff_ms == HAS_CURVE:
+        return _curve_delay_ms(context, before, jitter, retry_after_ms, period_left_ms)
     if retry_after_ms >= 0:
         # A worker is the user's own code and is trusted. A callback's receiver is not: a delay of a year would in effect lose the job.
         return min(retry_after_ms, _BACKOFFS_ASKED_MAX * before.max_backoff_ms) if before.callback else retry_after_ms
     delay_ms = backoff_ms(attempt=before.attempt, initial_ms=before.initial_backoff_ms, max_ms=before.max_backoff_ms, jitter=jitter)
+    return delay_ms if period_left_ms is None else min(delay_ms, period_left_ms)
+
+
+def _curve_delay_ms(context: ApplyContext, before: JobState, jitter: int, retry_after_ms: int, period_left_ms: int | None) -> int:
+    """Return the delay before the retry of a job with a `RetryCurve`, which starts again after a redrive.
+
+    Only the job's own handler can shorten an exact delay. Neither a callback's receiver nor the end of the retry period does.
+    """
+    if retry_after_ms >= 0 and not before.callback:
+        return retry_after_ms
+    curve = decode_spec(split_job(context.job_row(before))[0]).retry_curve
+    assert curve is not None
+    delay_ms = curve.delay_ms(before.attempt - before.attempt_base)
+    asked_ms = min(retry_after_ms, _BACKOFFS_ASKED_MAX * max(before.max_backoff_ms, delay_ms))
+    if curve.is_exact:
+        return max(delay_ms, asked_ms)
+    if asked_ms >= 0:
+        return asked_ms
+    delay_ms = backoff_ms(attempt=1, initial_ms=delay_ms, max_ms=delay_ms, jitter=jitter)
     return delay_ms if period_left_ms is None else min(delay_ms, period_left_ms)
 
 

@@ -52,9 +52,9 @@ def follow_queue(context: ApplyContext, claimed: list[JobState | None], retry: R
 
 @lru_cache(maxsize=256)
 def _usual_policy(retry: RetryDefault) -> tuple[int, int, int] | None:
-    """Return what a job's state has under this policy. Return None for a retry period, which only the spec shows."""
+    """Return what a job's state has under this policy. Return None for a retry period or a curve, which only the spec shows."""
     spec = with_retry(JobSpec(), retry)
-    return _policy_of(spec) if spec.retry_for_ms < 0 else None
+    return _policy_of(spec) if spec.retry_for_ms < 0 and spec.retry_curve is None else None
 
 
 def follow_function(context: ApplyContext, job: JobState, command: SetDefaults) -> JobState:

@@ -59,6 +59,7 @@ from wheelsched.model.rows import (
     encode_spec,
     is_final,
     split_job,
+    with_retry,
 )
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import Status
@@ -228,12 +229,16 @@ def _has_moved(before: JobState, after: JobState) -> bool:
 
 
 def _changed_spec(spec: JobSpec, command: UpdateJob) -> JobSpec:
+    if command.retry is not None:
+        spec = replace(with_retry(spec, command.retry), defaulted=spec.defaulted & ~DEFAULTED_RETRY)
     changes: dict[str, object] = {name: command.spec_changes[name] for name in _CHANGEABLE if name in command.spec_changes}
     if spec.defaulted:
         given = DEFAULTED_TIMEOUT * ("timeout_ms" in changes) | DEFAULTED_RETRY * bool(changes.keys() - {"timeout_ms", "labels"})
         changes["defaulted"] = spec.defaulted & ~given
     if "max_attempts" in changes:
         changes.setdefault("retry_for_ms", -1)
+    if "initial_backoff_ms" in changes:
+        changes["retry_curve"] = None  # the job may have gained one since the request was checked
     if command.window_ms != -1:
         changes["window_ms"] = command.window_ms
     if command.payload is not None:

@@ -206,6 +206,7 @@ class UpdateJob(Command, frozen=True, tag="u"):
     dedup_id: int = 0  # a random id that the job stores, so that a retry after a lost response succeeds instead of being rejected
     payload_ref: str = ""  # a blob reference, used if `payload` is empty
     minute_max: int = 0  # see `Create.minute_max`
+    retry: tuple[int, ...] | None = None  # a whole `RetryDefault`, if the old or the new policy has a curve (format 8)
 
 
 @traits(RepeatSafety.SAFE, one_job=True)

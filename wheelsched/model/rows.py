@@ -18,6 +18,7 @@ from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LATE_AFTER_MS_DEFAUL
 from wheelsched.model import keys
 from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.retry_curves import HAS_CURVE, RetryCurve
 from wheelsched.model.rewinds import Rewinding
 from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
@@ -165,6 +166,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retry_for_ms: int = -1  # retry for this long after the first attempt, if `max_attempts` is `RETRY_PERIOD_ATTEMPTS`; since format 3
     defaulted: int = 0  # the `DEFAULTED_` bits of the options that nobody gave (`engine/default_rules.py`); since format 8
     needs_child_success: bool = False  # a parent becomes DEAD instead of running if a child did not succeed; since format 8
+    retry_curve: RetryCurve | None = None  # replaces the backoffs, if `initial_backoff_ms` is `HAS_CURVE`; since format 8
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -258,18 +260,31 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
 
 
 # (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`. From format 3 on, a
-# fourth value may follow, which is `retry_for_ms`.
+# fourth value may follow, which is `retry_for_ms`. From format 8 on, the factor, the jitter and the delays of a `RetryCurve`
+# may follow that.
 RetryDefault = tuple[int, ...]
-_RETRY_FIELDS: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms")
-_RETRY_DEFAULTS: Final = {name: getattr(JobSpec(), name) for name in _RETRY_FIELDS}
+RETRY_FIELDS: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms")
+_RETRY_DEFAULTS: Final = {name: getattr(JobSpec(), name) for name in (*RETRY_FIELDS, "retry_curve")}
+
+
+def curve_of(retry: RetryDefault) -> RetryCurve | None:
+    """Return a policy's curve, or None if it has the usual random backoff."""
+    if len(retry) <= len(RETRY_FIELDS):
+        return None
+    _, initial_ms, max_ms, _, factor_thousandths, jitter, *delays_ms = retry
+    return RetryCurve(initial_ms, max_ms, factor_thousandths, jitter, tuple(delays_ms))
 
 
 def with_retry(spec: JobSpec, retry: RetryDefault) -> JobSpec:
     """Return a spec with this retry policy in place of its own. An empty policy is the default one."""
-    given = {name: value for name, value in zip(_RETRY_FIELDS, retry, strict=False) if value >= 0}
+    given = {name: value for name, value in zip(RETRY_FIELDS, retry, strict=False) if value >= 0}
     # The default maximum must not cut short an initial backoff that was given.
     given.setdefault("max_backoff_ms", max(given.get("initial_backoff_ms", 0), _RETRY_DEFAULTS["max_backoff_ms"]))
-    return msgspec.structs.replace(spec, **_RETRY_DEFAULTS | given)
+    if (curve := curve_of(retry)) is None:
+        return msgspec.structs.replace(spec, **_RETRY_DEFAULTS | given)
+    if curve.delays_ms:
+        given.setdefault("max_attempts", len(curve.delays_ms) + 1)
+    return msgspec.structs.replace(spec, **_RETRY_DEFAULTS | given | {"initial_backoff_ms": HAS_CURVE, "retry_curve": curve})
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):

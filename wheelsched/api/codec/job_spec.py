@@ -19,6 +19,7 @@ from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
 from wheelsched.core.blob_refs import MEDIA_TYPES_SINCE, PAYLOAD_REF, blob_id
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
+from wheelsched.core.retry_policies import CURVE_FEATURE, CURVES_SINCE
 from wheelsched.core.schemas import flows as flow_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_labels, check_name, given, ms_of
@@ -29,6 +30,7 @@ from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import cannot_be_named
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph, task_queues
+from wheelsched.model.retry_conversions import store_retry
 from wheelsched.model.rows import DEFAULTED_KNOWN, DEFAULTED_RETRY, DEFAULTED_TIMEOUT, JobSpec, RetryDefault, encode_spec, with_retry
 from wheelsched.node import Node
 
@@ -184,7 +186,10 @@ def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent
     # A callback has no function, so its timeout is final.
     fields["defaulted"] = DEFAULTED_RETRY * (model.retry is UNSET) | DEFAULTED_TIMEOUT * fields.keys().isdisjoint(("timeout_ms", "target"))
     fields["defaulted"] |= DEFAULTED_KNOWN
-    return parsed_spec(replace(_DEFAULTS, payload_ref=given(model.payload_ref, ""), window_ms=window_ms, traceparent=traceparent, **fields))
+    spec = replace(_DEFAULTS, payload_ref=given(model.payload_ref, ""), window_ms=window_ms, traceparent=traceparent, **fields)
+    if model.retry and model.retry.has_curve and not faults:
+        spec = with_retry(spec, store_retry(model.retry) or ())
+    return parsed_spec(spec)
 
 
 def for_queue(parsed: ParsedJobSpec, retry: RetryDefault | None, format_version: int) -> ParsedJobSpec:
@@ -207,9 +212,11 @@ def with_max_backoff(fields: dict[str, Any], base: JobSpec) -> dict[str, Any]:
 
 
 def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
-    """Return the `JobSpec` fields that a request body sets, except for the timing window."""
+    """Return the `JobSpec` fields that a request body sets, except for the timing window and a retry curve."""
     retry = given(model.retry, Retry())
     check_retry(retry, faults)
+    if retry.has_curve:
+        node.upgrade.require(CURVES_SINCE, CURVE_FEATURE)
     labels = given(model.labels, None)
     if labels:
         check_labels(labels, faults)

@@ -22,7 +22,7 @@ from wheelsched.core.schemas import schedules as schedule_schemas
 from wheelsched.core.schemas.attempts import ClaimedJobInfo
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
-from wheelsched.core.schemas.jobs import ChildrenInfo, Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
+from wheelsched.core.schemas.jobs import ChildrenInfo, Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, Timing
 from wheelsched.core.schemas.queues import LatenessInfo, PauseInfo, Queue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.target_secrets import masked_headers, masked_query
@@ -39,6 +39,7 @@ from wheelsched.model.flows import (
     FlowTaskProgressRecord,
     decode_graph,
 )
+from wheelsched.model.retry_conversions import job_retry
 from wheelsched.model.rows import (
     DEFAULTED_KNOWN,
     DEFAULTED_RETRY,
@@ -196,7 +197,7 @@ def _option_fields(spec: JobSpec, visible: TemplateView = WHOLE) -> dict[str, An
     fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
         "target": target_of(spec, has_content=visible.has_content, is_masked=visible.is_masked) if spec.target else _TASK,
-        "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms, spec.retry_for_ms),
+        "retry": job_retry(spec),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
     if spec.start_deadline_ms >= 0:
@@ -241,12 +242,6 @@ _cached_target: Final = lru_cache(maxsize=1_024)(_target)
 @lru_cache(maxsize=1_024)
 def _timing(window_ms: int) -> Timing:
     return Flexible(window_s=to_seconds(window_ms)) if window_ms else Precise()
-
-
-@lru_cache(maxsize=1_024)
-def _retry(max_attempts: int, initial_ms: int, max_ms: int, for_ms: int) -> RetryInfo:
-    for_s = UNSET if for_ms < 0 else to_seconds(for_ms)
-    return RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms), for_s=for_s)
 
 
 def _origin_fields(state: JobState) -> dict[str, Any]:

@@ -11,27 +11,24 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Struct
 
 from wheelsched.core.instants import to_ms, to_seconds
-from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
+from wheelsched.core.retry_policies import merge_retry
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.base import given
 from wheelsched.core.schemas.callback_rewrites import show_rewrites, store_rewrites
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
-from wheelsched.core.schemas.jobs import Retry
-from wheelsched.core.schemas.queues import DefaultRetryInfo, QueuePut, QueueSettingsInfo, Weights, WeightsInfo
+from wheelsched.core.schemas.queues import QueuePut, QueueSettingsInfo, Weights, WeightsInfo
 from wheelsched.core.schemas.tenants import TenantPut, TenantSettings
-from wheelsched.model.rows import QueueSettings, RetryDefault
+from wheelsched.model.retry_conversions import queue_retry, store_retry
+from wheelsched.model.rows import QueueSettings
 from wheelsched.model.tenants import TenantRow
 
 Row = TypeVar("Row", bound=Struct)
 Info = TypeVar("Info", bound=Struct)
 Model = TypeVar("Model", bound=Struct)
 Converters = Mapping[str, Callable[[Any], Any]]
-
-# Either of these takes the place of the other.
-_RETRY_LIMITS: Final = ("max_attempts", "for_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +83,8 @@ def merge_settings(model: type[Model], current: Struct, patch: bytes) -> Model:
     `patch` must already have been validated as such a request.
     """
     settings, changes = msgspec.to_builtins(current), msgspec.json.decode(patch or b"{}") or {}
-    if any((changes.get("retry") or {}).get(name) is not None for name in _RETRY_LIMITS):
-        changes["retry"] = dict.fromkeys(_RETRY_LIMITS) | changes["retry"]
+    if changes.get("retry"):
+        changes["retry"] = merge_retry(settings.pop("retry", {}), changes["retry"])
     return strict_json.decode(model, msgspec.json.encode(_merge(settings, changes)))
 
 
@@ -113,25 +110,6 @@ def _show_weights(weights: tuple[int, int, int]) -> WeightsInfo:
     return WeightsInfo(critical=critical, default=default, bulk=bulk)
 
 
-def store_retry(model: Retry) -> RetryDefault | None:
-    values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
-    if not isinstance(model.for_s, UnsetType):
-        return RETRY_PERIOD_ATTEMPTS, *values[1:], to_ms(model.for_s)
-    return values if max(values) >= 0 else None
-
-
-def _show_retry(retry: RetryDefault | None) -> DefaultRetryInfo | UnsetType:
-    if retry is None:
-        return UNSET
-    max_attempts, initial_backoff_ms, max_backoff_ms, *period_ms = retry
-    return DefaultRetryInfo(
-        max_attempts=UNSET if max_attempts < 0 or period_ms else max_attempts,
-        initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
-        max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
-        for_s=to_seconds(period_ms[0]) if period_ms else UNSET,
-    )
-
-
 def _show_burst(burst: int) -> int | None:
     """Render both markers as null: -1, and 0, which stands for a strict rate with the default burst."""
     return burst if burst > 0 else None
@@ -149,7 +127,7 @@ QUEUE_SETTINGS: Final = SettingsCodec(
     },
     show={
         "weights": _show_weights,
-        "retry": _show_retry,
+        "retry": queue_retry,
         "rate_burst": _show_burst,
         "retry_on": lambda statuses: list(statuses) or UNSET,
         "callback_rewrites": show_rewrites,
@@ -164,6 +142,6 @@ def ineffective_queue_settings(settings: QueueSettings, *, has_auth: bool) -> It
         yield "rate_burst has no effect without rate_per_s; set a rate, or remove the burst"
     if settings.private and not has_auth:
         yield "private has no effect while auth.mode is none, because every request has full access"
-    max_attempts, initial_backoff_ms, max_backoff_ms, *_ = settings.retry or (-1, -1, -1)
-    if max_attempts == 1 and max(initial_backoff_ms, max_backoff_ms) >= 0:
+    max_attempts, initial_backoff_ms, max_backoff_ms, *others = settings.retry or (-1, -1, -1)
+    if max_attempts == 1 and max(initial_backoff_ms, max_backoff_ms, *others) >= 0:
         yield "the backoffs of retry have no effect with max_attempts 1, because a job is never retried"

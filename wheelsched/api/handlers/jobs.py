@@ -37,7 +37,8 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import decode_graph
-from wheelsched.model.rows import AttemptRow, encode_spec, status_of
+from wheelsched.model.retry_conversions import patched_retry
+from wheelsched.model.rows import RETRY_FIELDS, AttemptRow, JobSpec, encode_spec, status_of
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
@@ -176,8 +177,8 @@ async def patch(node: Node, request: Request) -> Response:
         record = await record_of(node, request, job_id)
         check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
-    if "initial_backoff_ms" in command.spec_changes:
-        command = replace(command, spec_changes=with_max_backoff(command.spec_changes, (await record_of(node, request, job_id)).spec))
+    if model.retry:
+        command = _with_retry_changes(command, model.retry, (await record_of(node, request, job_id)).spec)
     if command.payload_ref:
         await blob_ref_checks.check_ref(node, request, command.payload_ref)
     if command.payload:
@@ -190,6 +191,14 @@ async def patch(node: Node, request: Request) -> Response:
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     return await _changed(node, request, job_id, reply)
+
+
+def _with_retry_changes(command: UpdateJob, changes: job_schemas.Retry, spec: JobSpec) -> UpdateJob:
+    """Complete a command that changes the retry policy in `spec`. The fields of a curve depend on each other, so it is sent whole."""
+    if changes.has_curve or spec.retry_curve is not None:
+        others = {name: value for name, value in command.spec_changes.items() if name not in RETRY_FIELDS}
+        return replace(command, spec_changes=others, retry=patched_retry(spec, changes))
+    return replace(command, spec_changes=with_max_backoff(command.spec_changes, spec))
 
 
 async def _earlier_response(node: Node, request: Request, job_id: bytes) -> Response | None:

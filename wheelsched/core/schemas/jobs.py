@@ -10,6 +10,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
 from wheelsched.core.placed_keys import KEY_PATTERN
+from wheelsched.core.retry_policies import GROWTH_FIELDS
 from wheelsched.core.schemas.base import (
     BATCH_LENGTH,
     NAME_PATTERN,
@@ -53,8 +54,21 @@ class Flexible(RequestModel, tag_field="class", tag="flexible", kw_only=True):
 Timing = Precise | Flexible
 
 
+_DELAYS = Meta(
+    min_length=1,
+    max_length=limits.RETRY_DELAYS_MAX,
+    description="The exact delay before each retry. The job gets one attempt more than the list has delays, unless `max_attempts` or "
+    "`for_s` is given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.",
+)
+_FACTOR = Meta(ge=1, le=limits.RETRY_FACTOR_MAX, description="How much the delay grows with each retry. The default is 2.")
+_JITTER = Meta(
+    description="Wait for a random time between 0 and the delay. The default is true, or false with `delays_s`. If it is false, "
+    "`max_backoff_s` has no default."
+)
+
+
 class Retry(RequestModel, kw_only=True):
-    """The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1))."""
+    """The retry policy. A delay is taken from `delays_s`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1))."""
 
     max_attempts: Annotated[int, Meta(ge=1, extra_json_schema={"maximum": limits.ATTEMPTS_MAX})] | UnsetType = UNSET
     initial_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
@@ -66,9 +80,14 @@ class Retry(RequestModel, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
+    delays_s: Annotated[list[Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)]], _DELAYS] | UnsetType = UNSET
+    factor: Annotated[float, _FACTOR] | UnsetType = UNSET
+    jitter: Annotated[bool, _JITTER] | UnsetType = UNSET
 
-
-_INITIAL_BACKOFF_S_DEFAULT = 10
+    @property
+    def has_curve(self) -> bool:
+        """Whether the policy has a field that needs format 8."""
+        return self.delays_s is not UNSET or self.factor is not UNSET or self.jitter is not UNSET
 
 
 def check_retry(retry: Retry, faults: list[Fault]) -> None:
@@ -78,9 +97,16 @@ def check_retry(retry: Retry, faults: list[Fault]) -> None:
     `max_backoff_s` with the default `initial_backoff_s`.
     """
     initial_s, max_s = retry.initial_backoff_s, retry.max_backoff_s
-    if initial_s is not UNSET and max_s is not UNSET and max_s < initial_s != _INITIAL_BACKOFF_S_DEFAULT:
+    if initial_s is not UNSET and max_s is not UNSET and max_s < initial_s != limits.INITIAL_BACKOFF_S_DEFAULT:
         detail = f"retry.max_backoff_s {max_s:g} limits every delay, but is below retry.initial_backoff_s {initial_s:g}; raise or omit it"
         faults.append({"pointer": "/retry/max_backoff_s", "detail": detail})
+    if retry.delays_s is not UNSET:
+        for name in GROWTH_FIELDS:
+            if getattr(retry, name) is not UNSET:
+                detail = f"retry.delays_s lists every delay, so it cannot be combined with retry.{name}; remove one of them"
+                faults.append({"pointer": f"/retry/{name}", "detail": detail})
+    if not isinstance(retry.factor, UnsetType) and round(retry.factor, 3) != retry.factor:
+        faults.append({"pointer": "/retry/factor", "detail": f"retry.factor {retry.factor} has more than three decimal places; round it"})
     attempts = retry.max_attempts
     if isinstance(attempts, UnsetType):
         return
@@ -314,9 +340,12 @@ class RetryInfo(ResponseModel, kw_only=True):
     """A retry policy. If it has `for_s`, then `max_attempts` is 1,000,000, which is the most attempts in one period."""
 
     max_attempts: int
-    initial_backoff_s: float
-    max_backoff_s: float
+    initial_backoff_s: Annotated[float, Meta(description="Absent with `delays_s`.")] | UnsetType = UNSET
+    max_backoff_s: Annotated[float, Meta(description="Absent with `delays_s`, and if exact delays have no limit.")] | UnsetType = UNSET
     for_s: float | UnsetType = UNSET
+    delays_s: list[float] | UnsetType = UNSET
+    factor: float | UnsetType = UNSET
+    jitter: bool | UnsetType = UNSET
 
 
 TargetJson = Annotated[Raw, Meta(examples=[{"type": "task"}], extra_json_schema={"type": "object"})]

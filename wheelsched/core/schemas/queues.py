@@ -167,6 +167,9 @@ class DefaultRetryInfo(ResponseModel, kw_only=True):
     initial_backoff_s: float | UnsetType = UNSET
     max_backoff_s: float | UnsetType = UNSET
     for_s: float | UnsetType = UNSET
+    delays_s: list[float] | UnsetType = UNSET
+    factor: float | UnsetType = UNSET
+    jitter: bool | UnsetType = UNSET
 
 
 class QueueSettingsInfo(ResponseModel, kw_only=True):

@@ -42,6 +42,7 @@ export const RENAMED_FIELDS: ReadonlySet<string> = new Set([
   "data_interval",
   "default_time_zone",
   "delay_s",
+  "delays_s",
   "dry_run",
   "end_at",
   "error_contains",

@@ -704,6 +704,9 @@ export interface DefaultRetryInfo {
   initialBackoffS?: number;
   maxBackoffS?: number;
   forS?: number;
+  delaysS?: Array<number>;
+  factor?: number;
+  jitter?: boolean;
 }
 
 /** The options of the function that is about to run a job. Each applies only if the job has none of its own. */
@@ -1640,30 +1643,59 @@ export interface ReleaseRequest {
   reason?: "payload-unavailable" | "undecodable" | undefined;
 }
 
-/** The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1)). */
+/** The retry policy. A delay is taken from `delaysS`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1)). */
 export interface Retry {
   maxAttempts?: number | undefined;
   initialBackoffS?: number | undefined;
   maxBackoffS?: number | undefined;
   /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
   forS?: number | undefined;
+  /**
+   * The exact delay before each retry. The job gets one attempt more than the list has delays, unless `maxAttempts` or `forS` is
+   * given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.
+   */
+  delaysS?: ReadonlyArray<number> | undefined;
+  /** How much the delay grows with each retry. The default is 2. */
+  factor?: number | undefined;
+  /**
+   * Wait for a random time between 0 and the delay. The default is true, or false with `delaysS`. If it is false, `maxBackoffS` has no
+   * default.
+   */
+  jitter?: boolean | undefined;
 }
 
 /** A retry policy. If it has `forS`, then `maxAttempts` is 1,000,000, which is the most attempts in one period. */
 export interface RetryInfo {
   maxAttempts: number;
-  initialBackoffS: number;
-  maxBackoffS: number;
+  /** Absent with `delaysS`. */
+  initialBackoffS?: number;
+  /** Absent with `delaysS`, and if exact delays have no limit. */
+  maxBackoffS?: number;
   forS?: number;
+  delaysS?: Array<number>;
+  factor?: number;
+  jitter?: boolean;
 }
 
-/** The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1)). */
+/** The retry policy. A delay is taken from `delaysS`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1)). */
 export interface RetryOutput {
   maxAttempts?: number;
   initialBackoffS?: number;
   maxBackoffS?: number;
   /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
   forS?: number;
+  /**
+   * The exact delay before each retry. The job gets one attempt more than the list has delays, unless `maxAttempts` or `forS` is
+   * given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.
+   */
+  delaysS?: Array<number>;
+  /** How much the delay grows with each retry. The default is 2. */
+  factor?: number;
+  /**
+   * Wait for a random time between 0 and the delay. The default is true, or false with `delaysS`. If it is false, `maxBackoffS` has no
+   * default.
+   */
+  jitter?: boolean;
 }
 
 /** How many groups were ahead of the clock, and the latest date in them. `dataAt` is null if there were none. */

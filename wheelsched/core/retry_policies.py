@@ -1,0 +1,31 @@
+"""Rules for a retry policy in the form that requests and responses have, which the node and the SDK share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+# These describe delays that grow, so a list of delays excludes them.
+GROWTH_FIELDS: Final = ("initial_backoff_s", "max_backoff_s", "factor")
+# A policy with one of these needs the data format `CURVES_SINCE`.
+CURVE_FIELDS: Final = ("delays_s", "factor", "jitter")
+CURVES_SINCE: Final = 8
+CURVE_FEATURE: Final = "a retry policy with delays_s, factor or jitter"
+_LIMIT_FIELDS: Final = ("max_attempts", "for_s")
+
+
+def merge_retry(current: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a policy with `changes` applied, and without the fields that they replace. A value of None removes its field.
+
+    A list of delays replaces the whole policy, so that no earlier number of attempts or period cuts it short.
+    """
+    named = {name for name, value in changes.items() if value is not None}
+    replaced: list[str] = []
+    if "delays_s" in named:
+        replaced += current
+    if not named.isdisjoint(_LIMIT_FIELDS):
+        replaced += _LIMIT_FIELDS
+    if not named.isdisjoint(GROWTH_FIELDS):
+        replaced.append("delays_s")
+    merged = {**current, **dict.fromkeys(replaced), **changes}
+    return {name: value for name, value in merged.items() if value is not None}
