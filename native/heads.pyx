@@ -23,10 +23,12 @@ cdef tuple NAMES = (
     "Wheelsched-Admit",
 )
 cdef tuple BEGINNINGS = tuple([f"{name}: ".encode() for name in NAMES])
+cdef tuple METHODS = ("POST", "GET", "PUT", "PATCH", "DELETE")
+cdef tuple REQUEST_LINES = tuple([f"{method} /v1/".encode() for method in METHODS])
 
 
-cdef inline bint is_of_path(char byte) noexcept:
-    return b"a" <= byte <= b"z" or b"A" <= byte <= b"Z" or b"-" <= byte <= b":" or byte == b"_"
+cdef inline bint is_of_target(char byte) noexcept:
+    return b"a" <= byte <= b"z" or b"A" <= byte <= b"Z" or b"-" <= byte <= b":" or byte in b"_?=&%"
 
 
 cdef int number_of(const char* line) noexcept:
@@ -39,21 +41,27 @@ cdef int number_of(const char* line) noexcept:
     return -1
 
 
-def read_post(bytes data not None):
-    """Parse the head of a POST at the start of `data`. Return (path, [(name, value)], body start, body end), or None for anything else."""
+def read_head(bytes data not None):
+    """Parse the head at the start of `data`. Return (method, target, [(name, value)], body start, body end), or None if it is not plain."""
     cdef const char* start = PyBytes_AS_STRING(data)
-    cdef const char* at = start + 5
+    cdef const char* at
     cdef const char* value
     cdef int number, seen = 0
     cdef Py_ssize_t length = 0
     cdef list headers = []
-    if strncmp(start, "POST /v1/", 9):
+    for number in range(len(METHODS)):
+        beginning = <bytes>REQUEST_LINES[number]
+        if strncmp(start, beginning, len(beginning)) == 0:
+            break
+    else:
         return None
-    while is_of_path(at[0]):
+    method = <str>METHODS[number]
+    value = at = start + len(method) + 1
+    while is_of_target(at[0]):
         at += 1
     if strncmp(at, " HTTP/1.1\r\n", 11):
         return None
-    path = PyUnicode_DecodeASCII(start + 5, at - start - 5, NULL)
+    target = PyUnicode_DecodeASCII(value, at - value, NULL)
     at += 11
     while at[0] != b"\r":
         number = number_of(at)
@@ -76,4 +84,4 @@ def read_post(bytes data not None):
         at += 2
     if at[1] != b"\n" or not seen & 1 << HOST or at - start > HEAD_BYTES_MAX:
         return None
-    return path, headers, at + 2 - start, at + 2 - start + length
+    return method, target, headers, at + 2 - start, at + 2 - start + length

@@ -26,7 +26,7 @@ def check_head(data):
     async def compare():
         heads.is_taken(data)
 
-    if (found := heads.native.read_post(data)) is not None and found[3] < BODY_BYTES_MAX:
+    if (found := heads.native.read_head(data)) is not None and found[-1] < BODY_BYTES_MAX:
         RUNNER.run(compare())
 
 

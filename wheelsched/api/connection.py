@@ -5,8 +5,8 @@ This is the only module that uses aiohttp's internals: `BaseProtocol` (the flow 
 `check_aiohttp` at startup. We avoid aiohttp's `HttpRequestHandler`, because the task, request, writer, response and multidict that it
 creates account for most of its 100 us per request.
 
-A plain POST that arrives in one piece on an idle connection bypasses the parser (`native/heads.pyx`). This requires knowing where a
-request begins, which the parser does not report. So once a connection has carried anything other than plain POSTs, one at a time, all
+A plain request that arrives in one piece on an idle connection bypasses the parser (`native/heads.pyx`). This requires knowing where a
+request begins, which the parser does not report. So once a connection has carried anything other than plain requests, one at a time, all
 its later input goes to the parser.
 
 A single create joins a group of them (`gathering.py`), which writes its response. The connection's own task sleeps meanwhile.
@@ -326,20 +326,20 @@ class HttpConnection(BaseProtocol):
                 self._on_unreadable(PayloadTooLarge(f"the headers exceed the limit of {limits.HEADER_BYTES_MAX} bytes"))
 
     def _take_plain(self, data: bytes) -> bool:
-        """Try the fast path for a simple POST: parse it in compiled code instead of with aiohttp, and queue it. Return whether that worked.
+        """Try the fast path for a plain request: parse it in compiled code instead of with aiohttp, and queue it. Return whether it worked.
 
         `data` must start at the beginning of a request. The fast path applies only if it holds exactly one whole request.
         """
         is_busy = self._messages or self._message is not None or self._group is not None
-        if _HEADS is None or is_busy or (found := _HEADS.read_post(data)) is None:
+        if _HEADS is None or is_busy or (found := _HEADS.read_head(data)) is None:
             return False
-        path, headers, start, end = found
+        method, target, headers, start, end = found
         if end != len(data) or end > _READ_BUFFER_BYTES:
             self._rest_bytes = end
             return False
         body = data[start:]
-        if not (path == _CREATE_PATH and self._waiter is not None and self._gather(headers, body)):
-            self._messages.append(_ReceivedRequest("POST", path, CIMultiDict(headers), body))
+        if not (target == _CREATE_PATH and method == "POST" and self._waiter is not None and self._gather(headers, body)):
+            self._messages.append(_ReceivedRequest(method, target, CIMultiDict(headers), body))
             self._wake()
         return True
 

@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.harness.serving import NOW_MS, ServedNode, serving
+from tests.harness.skips import compiled_or_skip
 from wheelsched.api import connection
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 
@@ -265,6 +266,23 @@ async def test_a_body_that_comes_later_and_looks_like_a_request_is_none(other: b
                 await api.call("GET", "/healthz")  # by then it has been read
             assert (await wire.answer()).status == status
         assert len((await api.call("GET", "/v1/jobs")).json["jobs"]) == 2
+
+
+async def test_a_read_does_not_take_a_connection_off_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    compiled_or_skip("heads")
+    parsed = []
+    monkeypatch.setattr(connection, "_fault_of_headers", lambda message: parsed.append(message.method))
+    create = b'POST /v1/jobs HTTP/1.1\r\nHost: test\r\nContent-Length: 16\r\n\r\n{"queue":"mail"}'
+    listing = b"GET /v1/jobs?queue=mail HTTP/1.1\r\nHost: test\r\n\r\n"
+    async with serving() as api:
+        wire = await api.wire()
+        for request, status in ((listing, 200), (create, 201), (create.replace(b"POST", b"PUT"), 405)):
+            wire.send(request)
+            assert (await wire.answer()).status == status
+        assert parsed == []
+        wire.send(listing.replace(b"Host", b"X-Odd: 1\r\nHost"))
+        assert len((await wire.answer()).json["jobs"]) == 1
+        assert parsed == ["GET"]
 
 
 async def test_a_half_closed_connection_is_answered() -> None:
