@@ -16,11 +16,12 @@ cdef enum:
     CONTENT_LENGTH = 1
     CONNECTION = 2
 
-# The accepted headers, each at most once. Only the second affects where a request ends.
+# The accepted headers, each at most once. Only the second affects where a request ends. Each has a bit in an int, so there is room for 31.
 cdef tuple NAMES = (
     "Host", "Content-Length", "Connection", "Content-Type", "Authorization", "Idempotency-Key", "Accept", "Accept-Encoding", "User-Agent",
     "Wheelsched-Tenant", "traceparent", "X-Request-Id", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP",
-    "Wheelsched-Admit",
+    "Wheelsched-Admit", "Wheelsched-Claim-Id", "Wheelsched-Worker-Slots", "Wheelsched-Enforces-Timeouts", "Wheelsched-Lease",
+    "Wheelsched-Checkpoint-Number", "If-Match", "tracestate", "X-Forwarded-Port", "X-Amzn-Trace-Id",
 )
 cdef tuple BEGINNINGS = tuple([f"{name}: ".encode() for name in NAMES])
 cdef tuple METHODS = ("POST", "GET", "PUT", "PATCH", "DELETE")

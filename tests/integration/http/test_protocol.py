@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from tests.harness.skips import compiled_or_skip
 from wheelsched.api import connection
+from wheelsched.client import AsyncClient
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 
 
@@ -283,6 +284,19 @@ async def test_a_read_does_not_take_a_connection_off_the_fast_path(monkeypatch: 
         wire.send(listing.replace(b"Host", b"X-Odd: 1\r\nHost"))
         assert len((await wire.answer()).json["jobs"]) == 1
         assert parsed == ["GET"]
+
+
+async def test_the_requests_of_a_producer_and_a_worker_take_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    compiled_or_skip("heads")
+    parsed = []
+    monkeypatch.setattr(connection, "_fault_of_headers", lambda message: parsed.append(message.path))
+    async with serving() as api, AsyncClient(f"http://127.0.0.1:{api.server.port}") as client:
+        await client.queues.set("mail", retention_s=60)
+        await client.jobs.create("mail")
+        (job,) = await client.claim("mail", slots=4, enforces_timeouts=True)
+        await client.complete(job.lease_token)
+        assert (await client.jobs.get(job.job_id)).status == "SUCCEEDED"
+    assert parsed == []
 
 
 async def test_a_half_closed_connection_is_answered() -> None:
