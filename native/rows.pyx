@@ -23,12 +23,26 @@ cdef enum:
     HELD = 1
     START_DEADLINE = 2
     CALLBACK = 4
+    ARRAY_OF_16_OR_MORE = 0xDC  # the first byte of such a msgpack array
     PARTITIONS = 1024
     SEEK_BYTES = 19  # the prefix of a job row's key: group, lane, fire_at and serial
 
 cdef int64_t ORDER_MS_MAX = (<int64_t>1 << 44) - 1      # as in core/ids.py
 
 ctypedef unsigned char* Bytes
+
+
+cdef inline bint has_long_spec(bytes row) noexcept:
+    """As in model/rows.py."""
+    cdef Bytes at = <Bytes>PyBytes_AS_STRING(row)
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(row)
+    return size > JOB_HEADER_BYTES and size > JOB_HEADER_BYTES + at[7] + at[8] and at[JOB_HEADER_BYTES + at[7] + at[8]] == ARRAY_OF_16_OR_MORE
+
+
+cdef bytes spec_of(bytes row):
+    """Return the encoded spec of a job row whose header is complete."""
+    cdef Py_ssize_t start = JOB_HEADER_BYTES + row[7] + row[8]
+    return row[start : start + int.from_bytes(row[9:JOB_HEADER_BYTES], "big")]
 
 
 cdef inline void put_u16(Bytes at, int value) noexcept nogil:
@@ -426,7 +440,8 @@ cdef class CompiledRules:
     def succeed(self, context, list commands not None, Py_ssize_t start):
         """Apply completions as `attempts.complete` does, and return their replies.
 
-        Stop at anything other than the success of a cached RUNNING job, and at a job that belongs to a schedule, flow or key.
+        Stop at anything other than the success of a cached RUNNING job, at a job that belongs to a schedule, flow or key, and at
+        one with a retention of its own.
         """
         job_cache, writes = context.txn.job_cache, context.txn.writes
         cdef dict by_id = job_cache.by_id, by_serial = job_cache.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
@@ -458,6 +473,9 @@ cdef class CompiledRules:
                 or (field(command, "tenant") != field(before, "tenant") and field(command, "tenant"))
             ):
                 break
+            row = <bytes?>field(cached, "row")
+            if has_long_spec(row) and self.decode_spec(spec_of(row)).retention_ms >= 0:
+                break
             after = self.copy(before)
             field_set(after, "status", <int>SUCCEEDED)
             field_set(after, "version", field(before, "version") + 1)
@@ -474,7 +492,7 @@ cdef class CompiledRules:
                 done_prefix = prefix + bytes((SUCCEEDED,))
             raw_id = id_of(job_id)
             fire_at_ms, serial = field(before, "fire_at_ms"), field(before, "serial")
-            state_row, row = self.state_row(after, encoded), <bytes?>field(cached, "row")
+            state_row = self.state_row(after, encoded)
             job_rows[job_key(group, field(before, "lane"), fire_at_ms, serial, raw_id)] = None
             index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
             done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(state_row, row, result)

@@ -161,6 +161,8 @@ class Writer:
             self._fail_with_children()
             self._succeed_with_blobs()
             self._follow_queue_and_function()
+            self._change_due_jobs()
+            self._keep_for_own_retention()
             self._rewind()
         for command in self._of_upkeep():
             self.enter(DATA, command)
@@ -644,6 +646,29 @@ class Writer:
         parent = create(close_within_ms=1_500)
         self._now_ms += 1_500
         self.enter(DATA, c.Fire(self._now_ms, [(parent, 1)]), c.Redrive(parent, "a", 0, self._author()), c.CloseParent(parent, "a"))
+
+    def _change_due_jobs(self) -> None:
+        """Change and conditionally cancel due jobs with a key: a new one, one whose claim was undelivered, and one that was released."""
+        for undelivered in (None, True, False):
+            job_id = keyed_job_id("a", f"due-{undelivered}")
+            self.enter(DATA, c.CreateWithKey(job_id, "a", "due", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1", job_key="k"))
+            self.enter(DATA, c.Fire(self._now_ms))
+            if undelivered is not None:
+                self.enter(DATA, c.ReleaseLease(*self._start(job_id), undelivered))
+            self._now_ms += 1_000
+            self.enter(DATA, c.UpdateJob(job_id, "a", run_at_ms=1, priority=0, payload=b"2"), c.UpdateJob(job_id, "a", delay_ms=9))
+            self.enter(DATA, c.CancelUnstarted(job_id, "a", "ada"), c.Cancel(job_id, "a"))
+
+    def _keep_for_own_retention(self) -> None:
+        """Finish jobs with a retention of their own, and purge them too early, without naming them, and in time."""
+        spec, job_ids = encode_spec(JobSpec(retention_ms=0, dead_retention_ms=DAY_MS)), [bytes([number]) * 16 for number in b"OK"]
+        for job_id, outcome in zip(job_ids, (Outcome.SUCCEEDED, Outcome.FATAL_FAILURE), strict=True):
+            self.enter(DATA, c.Create(job_id, "a", "own", 1, -1, 0, 0, 0, spec, b"1"))
+            self._run(job_id, outcome)
+        entries, only = tuple((self._now_ms + MINUTE_MS, job_id) for job_id in job_ids), tuple((job_id, 3) for job_id in job_ids)
+        self._now_ms += 2 * MINUTE_MS
+        self.enter(DATA, c.PurgeFinishedJobs("a", "own", Status.DEAD, self._now_ms), c.PurgeExpiredJobs(self._now_ms, entries))
+        self.enter(DATA, c.PurgeExpiredJobs(self._now_ms, entries, only))
 
     def _resend_pause(self) -> None:
         """Apply a pause again after another operator's resume."""

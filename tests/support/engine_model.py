@@ -21,6 +21,7 @@ from wheelsched.model.blobs import make_ref, naming_key
 from wheelsched.model.commands import (
     AnyCommand,
     Cancel,
+    CancelUnstarted,
     Claim,
     Complete,
     DiscardJob,
@@ -28,6 +29,7 @@ from wheelsched.model.commands import (
     ExpireAttempt,
     ExtendLease,
     Fire,
+    PurgeExpiredJobs,
     PurgeFinishedJobs,
     Redrive,
     ReleaseLease,
@@ -39,6 +41,7 @@ from wheelsched.model.commands import (
     encode_entry,
 )
 from wheelsched.model.effects import RESIZE, Effect
+from wheelsched.model.expiries import expiry_key
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import status_of
 from wheelsched.model.states import LEGAL, MOVES, Outcome, Status
@@ -49,6 +52,7 @@ FINAL = {S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED}
 LEASED = {S.RUNNING, S.CANCEL_REQUESTED}
 MAX_ATTEMPTS, INITIAL_MS, MAX_MS, DEADLINE_MS = 3, 1_000, 2_500, 4_000
 JITTERS = (0, 2**31, 2**32 - 1)
+RETENTIONS = ((-1, -1), (-1, -1), (0, -1), (-1, 0), (2 * KEEP_KEYED_MS, 61_000))
 
 
 @dataclass
@@ -68,7 +72,17 @@ class ModelJob:
     finished: int = 0
     keep: int = 0
     result_blob: str = ""
+    was_released: bool = False  # by a worker that had received it
+    is_retry: bool = False  # its last release left it waiting for a retry
+    retention: int = -1
+    dead_retention: int = -1
     seen_tokens: list[tuple[int, int]] = field(default_factory=list)
+
+    @property
+    def expiry(self) -> int | None:
+        """When its own retention ends, if it has finished and has one."""
+        retention = self.dead_retention if self.status is S.DEAD else self.retention
+        return max(self.finished + max(retention, 60_000), self.keep) if self.status in FINAL and retention >= 0 else None
 
 
 class ModelGroup:
@@ -103,13 +117,13 @@ class ModelGroup:
             if job and job.passed_over and job.version == version and job.due <= self.stamp:
                 job.passed_over, job.status = False, S.QUEUED
 
-    def create(self, name: str, due: int, fingerprint: bytes, deadline: int) -> str:
+    def create(self, name: str, due: int, fingerprint: bytes, deadline: int, retention: int, dead_retention: int) -> str:
         old = self.jobs.get(name)
         if old is not None and fingerprint:
             if old.status is S.DISCARDED:
                 return "job-finished"
             return "" if old.fingerprint == fingerprint else "idempotency-key-reused"
-        job = self.jobs[name] = ModelJob(0, fingerprint, deadline)
+        job = self.jobs[name] = ModelJob(0, fingerprint, deadline, retention=retention, dead_retention=dead_retention)
         job.fire_at = self.place(job, S.SCHEDULED, due)
         return ""
 
@@ -158,6 +172,8 @@ class ModelGroup:
             return "stale-lease"
         job.version += 1
         job.outcome = Outcome.RELEASED
+        job.was_released |= not undelivered and job.status is S.RUNNING
+        job.is_retry = bool(delay_ms) or job.attempt - 1 != job.base
         if job.status is S.CANCEL_REQUESTED:
             self.end(job, S.CANCELLED)
         elif delay_ms:
@@ -192,17 +208,23 @@ class ModelGroup:
             self.end(job, S.CANCELLED)
         return ""
 
+    def cancel_unstarted(self, name: str) -> str:
+        job = self.find(name)
+        return "job-started" if job and (job.attempt or job.was_released) else self.cancel(name)
+
     def update(self, name: str, due: int, if_version: int) -> str:
         job = self.find(name)
         if job is None:
             return "not-found"
-        if job.status is not S.SCHEDULED:
+        has_started = job.attempt > job.base or (job.outcome is Outcome.RELEASED and (job.was_released or job.is_retry))
+        if job.status is not S.SCHEDULED and (job.status is not S.QUEUED or has_started):
             return "job-not-scheduled"
         if if_version not in (0, job.version):
             return "version-mismatch"
         job.version += 1
         job.priority = (job.priority + 1) % 3
-        job.fire_at = self.place(job, S.SCHEDULED, due)
+        if job.status is S.SCHEDULED or due > job.fire_at:
+            job.fire_at = self.place(job, S.SCHEDULED, due)
         return ""
 
     def run(self, name: str) -> str:
@@ -225,7 +247,7 @@ class ModelGroup:
         if job.status is not S.DEAD:
             return "job-finished"
         job.version += 1
-        job.base, job.finished = job.attempt, 0
+        job.base, job.finished, job.is_retry = job.attempt, 0, False
         job.fire_at = self.place(job, S.SCHEDULED, self.stamp + delay)
         return ""
 
@@ -244,9 +266,12 @@ class ModelGroup:
 
     def purge(self, status: Status, before: int) -> int:
         gone = [name for name, job in self.jobs.items() if job.status is status and job.finished < before and job.keep <= self.stamp]
-        for name in gone:
+        return self.delete([name for name in gone if self.jobs[name].expiry is None])
+
+    def delete(self, names: list[str]) -> int:
+        for name in names:
             del self.jobs[name]
-        return len(gone)
+        return len(names)
 
     def find(self, name: str) -> ModelJob | None:
         job = self.jobs.get(name)
@@ -357,6 +382,7 @@ class Story:
         if job is not None and not fingerprint:
             return None, None  # an id without a key is never made twice
         delay, deadline = step.number // 3 * 200, DEADLINE_MS if step.number % 2 else -1
+        retention, dead_retention = RETENTIONS[step.number % len(RETENTIONS)]
         command = a_create(
             step.job,
             delay_ms=delay,
@@ -365,8 +391,10 @@ class Story:
             max_attempts=MAX_ATTEMPTS,
             initial_backoff_ms=INITIAL_MS,
             max_backoff_ms=MAX_MS,
+            retention_ms=retention,
+            dead_retention_ms=dead_retention,
         )
-        return command, self.model.create(step.job, self.now_ms + delay, fingerprint, deadline)
+        return command, self.model.create(step.job, self.now_ms + delay, fingerprint, deadline, retention, dead_retention)
 
     def _claim(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         names = (step.job, JOBS[step.number % len(JOBS)])
@@ -417,6 +445,8 @@ class Story:
         return ExtendLease(job_id, *token, 7_000), "" if self.model.leased(step.job, token) else "stale-lease"
 
     def _cancel(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
+        if step.number % 3 == 2:
+            return CancelUnstarted(job_id, "acme"), self.model.cancel_unstarted(step.job)
         return Cancel(job_id, "acme"), self.model.cancel(step.job)
 
     def _update(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
@@ -437,6 +467,11 @@ class Story:
         return DiscardJob(job_id, "acme", finished=finished), self.model.discard(step.job, finished)
 
     def _purge(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
+        if step.number >= 40:  # It names every job that has a retention of its own, even if that has not ended.
+            own = {name: job for name, job in self.model.jobs.items() if job.expiry is not None}
+            entries = tuple((job.expiry, self.ids[name]) for name, job in own.items())
+            command = PurgeExpiredJobs(self.now_ms, entries, tuple((self.ids[name], job.version) for name, job in own.items()))
+            return command, self.model.delete([name for name, job in own.items() if job.expiry <= self.now_ms])
         status = (S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED, S.DISCARDED)[step.number % 5]
         before_ms = self.now_ms - step.number * 50
         return PurgeFinishedJobs("acme", "mail", int(status), before_ms), self.model.purge(status, before_ms)
@@ -491,6 +526,8 @@ class Story:
         group, alive = self.group.group, {name: job for name in JOBS if (job := self.model.find(name))}
         references = {key for key in self.group.reader.families[keys.META] if key.startswith(naming_key(group, "blob_"))}
         assert references == {naming_key(group, job.result_blob, self.ids[name]) for name, job in alive.items() if job.result_blob}
+        entries = {key for key in self.group.reader.families[keys.SCHEDULES] if key[2:3] == b"X"}
+        assert entries == {expiry_key(group, job.expiry, self.ids[name]) for name, job in alive.items() if job.expiry is not None}
         assert len(set(live_tokens)) == len(live_tokens), "one_live_lease"
 
 

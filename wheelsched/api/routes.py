@@ -406,6 +406,11 @@ _WAIT_FOR_END: Final = RouteParameter(
     {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0},
     "How long to wait for the job to finish, in seconds. After that the job is returned as it is.",
 )
+_IF_NOT_STARTED: Final = RouteParameter(
+    "if_not_started",
+    {"type": "boolean", "default": False},
+    "Cancel the job only if it has never started. Otherwise change nothing, and respond with 409 `job-started`.",
+)
 _HOST: Final = RouteParameter("host", _STRING, "A host name without scheme or port. Write a non-ASCII name in its xn-- form.")
 _FORCE: Final = RouteParameter(
     "force",
@@ -498,13 +503,13 @@ ROUTES: Final = (
           description="Reads are never stale. With `wait_s`, the response is sent as soon as the job is final. It is also sent when the "
                       "time is up or the node shuts down, so check `status`."),
     Route(method="PATCH", path="/v1/jobs/{job_id}", scope=_PRODUCE, check_queue_scope=token_queue_scope.check_job,
-          handler=jobs.patch, tag="jobs", operation_id="jobs_patch", summary="Update a SCHEDULED job.",
+          handler=jobs.patch, tag="jobs", operation_id="jobs_patch", summary="Update a job that has not started.",
           body=JobPatch, responses={200: Job}, errors=(404, 409, 412, 413, 415, 429), headers=(_IF_MATCH,), group=_of_job,
-          description="Changes only the given fields. A job in any other status gets 409 `job-not-scheduled`. Send the job's `ETag` as "
-                      "`If-Match` to guard against concurrent changes."),
+          description="Changes only the given fields. The job may be SCHEDULED or QUEUED. One that has started or finished gets 409 "
+                      "`job-not-scheduled`. Send the job's `ETag` as `If-Match` to guard against concurrent changes."),
     Route(method="DELETE", path="/v1/jobs/{job_id}", scope=_PRODUCE, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.delete, tag="jobs", operation_id="jobs_delete", summary="Cancel a job.",
-          responses={200: Job, 202: Job}, errors=(404, 409, 412), headers=(_IF_MATCH,), group=_of_job,
+          responses={200: Job, 202: Job}, errors=(404, 409, 412), query=(_IF_NOT_STARTED,), headers=(_IF_MATCH,), group=_of_job,
           description="A waiting job becomes CANCELLED, with 200. A running job becomes CANCEL_REQUESTED, with 202, and its worker finds "
                       "out from its next heartbeat. A DEAD flow becomes CANCELLED. Any other finished job gets 409 `job-finished`."),
     Route(method="GET", path="/v1/jobs/{job_id}/attempts", scope=_READ, check_queue_scope=token_queue_scope.check_job,

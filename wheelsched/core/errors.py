@@ -95,9 +95,15 @@ class NotAcceptable(WheelschedError):
 
 
 class JobNotScheduled(WheelschedError):
-    """The job cannot be changed because it is no longer SCHEDULED."""
+    """The job cannot be changed because it has started or finished."""
 
-    code, status, title = "job-not-scheduled", 409, "Job is past SCHEDULED"
+    code, status, title = "job-not-scheduled", 409, "Job cannot be changed"
+
+
+class JobStarted(WheelschedError):
+    """The job was not cancelled, because it has started and the request had `if_not_started`."""
+
+    code, status, title = "job-started", 409, "Job has started"
 
 
 class JobFinished(WheelschedError):
@@ -254,6 +260,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         MethodNotAllowed,
         NotAcceptable,
         JobNotScheduled,
+        JobStarted,
         JobFinished,
         NameTaken,
         StaleLease,

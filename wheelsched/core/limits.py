@@ -97,6 +97,9 @@ KEEP_KEYED_MS = 24 * 3_600_000  # the minimum retention of a job with an idempot
 RETRY_KEY_PREFIX, KEEP_RETRY_KEYED_MS = "wheelsched-retry:", 14 * 60_000
 RETENTION_MS_DEFAULT = 30 * 86_400_000
 DEAD_RETENTION_MS = 90 * 86_400_000
+RETENTION_S_MAX = 10 * DELAY_S_MAX
+# A job with a shorter retention of its own stays this long, so that a caller who waits for it gets its result even across a failover.
+JOB_RETENTION_MS_MIN = 60_000
 LEASE_MS_DEFAULT = 45_000
 LATE_AFTER_MS_DEFAULT = 60_000
 SETTING_MAX = 1 << 53  # for a limit without a natural maximum; every JSON parser reads integers up to here exactly

@@ -54,7 +54,7 @@ from wheelsched.model.fan_out import link_of
 from wheelsched.model.idempotency import kept_for_its_occurrence
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.retry_curves import HAS_CURVE
-from wheelsched.model.rows import FinishedJobRow, JobState, decode_attempt, decode_spec, done_key_of, encode_row, split_job
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_attempt, decode_spec, split_job
 from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
 
 _O_RUNNING: Final = int(Outcome.RUNNING)
@@ -165,7 +165,7 @@ def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
 
 @rule(SetDefaults)
 def set_defaults(context: ApplyContext, command: SetDefaults) -> Reply:
-    """Give the job the retry policy and timeout that it lacks, provided that the attempt is the current one."""
+    """Give the job the retry policy, timeout and retention that it lacks, provided that the attempt is the current one."""
     before = _leased(context, command, command.tenant)
     return _stale(command) if before is None else Reply(state=default_rules.follow_function(context, before, command))
 
@@ -260,7 +260,7 @@ def _succeed_late(context: ApplyContext, before: JobState, result: bytes) -> Job
         finished_at_ms=context.time_ms,
         stored_bytes=before.stored_bytes - len(done.error) + len(result),
     )
-    context.txn.put(keys.DONE, done_key_of(context.group, after), encode_row(FinishedJobRow(after, done.job, b"", result)))
+    context.put_done(FinishedJobRow(after, done.job, b"", result))
     context.record_event("succeeded_late", before, after, actor=before.worker_name)
     context.change("succeeded_late", before, after)
     return after

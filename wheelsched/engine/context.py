@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import deleted_runs, fan_out_index
+from wheelsched.engine import deleted_runs, expiries, fan_out_index
 from wheelsched.engine.blobs import free_blobs, free_result_blob, keep_blobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.engine.job_logs import delete_log
@@ -35,6 +35,7 @@ from wheelsched.model.rows import (
     encode_index,
     encode_job,
     encode_row,
+    has_long_spec,
     idempotency_instant_ms,
     index_key_of,
     is_final,
@@ -342,6 +343,8 @@ class ApplyContext:
             after = replace(after, stored_bytes=after.stored_bytes + len(error) + len(result))
         done_key = done_key_of(group, after)
         txn.put(keys.DONE, done_key, encode_row(FinishedJobRow(after, job, error, result)))
+        if has_long_spec(job):
+            expiries.add(txn, self.effects, after, job)
         self.change(cause, before, after)
         if after.run is not None:
             self._on_run_end(self, after)
@@ -380,8 +383,14 @@ class ApplyContext:
         """Delete and return the `FinishedJobRow` of a finished job. The job no longer references a result that is a blob."""
         done = self.done_row(state)
         free_result_blob(self.txn, state.job_id, done.result)
+        expiries.remove(self.txn, done.state, done.job)
         self.txn.delete(keys.DONE, done_key_of(self.group, state))
         return done
+
+    def put_done(self, done: FinishedJobRow) -> None:
+        """Store the row of a finished job whose status or times have changed, after its old row was removed."""
+        self.txn.put(keys.DONE, done_key_of(self.group, done.state), encode_row(done))
+        expiries.add(self.txn, self.effects, done.state, done.job)
 
     def waiting_again(self, before: JobState, due_at_ms: int) -> JobState:
         """Return the new state of a finished job that is to run again at `due_at_ms`, without storing it.

@@ -26,6 +26,7 @@ from wheelsched.model.rows import (
     encode_spec,
     job_key_of,
     split_job,
+    with_default_retention,
     with_retry,
     with_spec,
 )
@@ -65,6 +66,7 @@ def follow_function(context: ApplyContext, job: JobState, command: SetDefaults) 
         wanted = replace(with_retry(wanted, command.retry), defaulted=wanted.defaulted & ~DEFAULTED_RETRY)
     if command.timeout_ms >= 0 and spec.defaulted & DEFAULTED_TIMEOUT:
         wanted = replace(wanted, timeout_ms=command.timeout_ms, defaulted=wanted.defaulted & ~DEFAULTED_TIMEOUT)
+    wanted = with_default_retention(wanted, command.retention_ms, command.dead_retention_ms)
     return job if wanted is spec else _put_spec(context, "defaults", job, row, wanted)
 
 

@@ -43,12 +43,11 @@ from wheelsched.model.rows import (
     JobState,
     decode_attempt,
     decode_spec,
-    done_key_of,
-    encode_row,
     encode_spec,
     idempotency_instant_ms,
     is_final,
     split_job,
+    with_default_retention,
 )
 from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, ScheduleRunPhase
 from wheelsched.model.states import Status
@@ -163,7 +162,7 @@ def cancel_dead(context: ApplyContext, before: JobState, *, actor: str) -> JobSt
     """Make a DEAD flow CANCELLED, so that redriving dead letters does not resume it. Its tasks stay as they are."""
     after = replace(before, status=CANCELLED, version=before.version + 1, updated_at_ms=context.time_ms, finished_at_ms=context.time_ms)
     done = context.take_done(before)
-    context.txn.put(keys.DONE, done_key_of(context.group, after), encode_row(replace(done, state=after)))
+    context.put_done(replace(done, state=after))
     context.record_event("cancel", before, after, actor=actor)
     context.change("cancel", before, after)
     return after
@@ -314,6 +313,7 @@ class FlowUpdater:
     def _create(self, task: FlowTaskDefinition, job_id: bytes) -> JobState:
         context, flow = self._context, self.state
         spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
+        spec = with_default_retention(spec, self._spec.retention_ms, self._spec.dead_retention_ms)
         payload, run_link = task.payload, replace(self._run_link, flow_task=task.name)
         if not payload and not spec.payload_ref:
             payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)

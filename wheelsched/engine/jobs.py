@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.core.ids import format_job_id, spread_hash
+from wheelsched.core.ids import format_job_id, key_digest, spread_hash
 from wheelsched.engine import fan_out, flow_rerun, flows, key_order, schedules
 from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
 from wheelsched.engine.context import (
@@ -23,7 +23,7 @@ from wheelsched.engine.context import (
     placed,
 )
 from wheelsched.engine.discards import discard_job
-from wheelsched.engine.fan_out_index import is_cancelled
+from wheelsched.engine.fan_out_index import counts_of, is_cancelled
 from wheelsched.engine.fan_out_moves import child_revived, fail_for_children
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
@@ -31,6 +31,7 @@ from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_o
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     Cancel,
+    CancelUnstarted,
     ClearTasks,
     Create,
     CreateBackdated,
@@ -62,10 +63,11 @@ from wheelsched.model.rows import (
     with_retry,
 )
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
-from wheelsched.model.states import Status
+from wheelsched.model.states import Outcome, Status
 
 _NEXT, _SET, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.SET), int(ScheduleRunPhase.BUFFERED)
 _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms", "timeout_ms", "labels")
+_RETENTIONS: Final = ("retention_ms", "dead_retention_ms")
 _WAITING: Final = (SCHEDULED, RETRYING)
 
 
@@ -151,16 +153,18 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
 
 @rule(UpdateJob)
 def update(context: ApplyContext, command: UpdateJob) -> Reply:
-    """Change a job that clients see as SCHEDULED. Its rows move to new keys if its time or lane (precise or flexible) changes."""
+    """Change a job that waits for its first attempt. Its rows move to new keys if its time or lane (precise or flexible) changes.
+
+    The job gets a new version, so a claim that was proposed for the old one fails. Before format 8, only a SCHEDULED job can be changed.
+    """
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
     if _is_retry(before, command):
         return Reply(state=before, replayed=True)
     seen = context.visible_status(before)
-    if seen is not Status.SCHEDULED:
-        detail = f"{format_job_id(before.job_id)} is {seen.name}: only a SCHEDULED job can be changed"
-        return Reply("job-not-scheduled", detail, before)
+    if seen is not Status.SCHEDULED and (refusal := _refuse_update(context, before, seen)) is not None:
+        return refusal
     if awaits_slot(before):
         detail = f"{format_job_id(before.job_id)} is already due and waits for its schedule's max_concurrency, so it cannot be changed"
         return Reply("job-not-scheduled", detail, before)
@@ -202,11 +206,40 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     spec_bytes = encode_spec(new_spec)
     stored_bytes = len(spec_bytes) + len(new_payload) + log_bytes
     after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.dedup_id, stored_bytes=stored_bytes)
+    if seen is Status.QUEUED and before.job_key and after.fire_at_ms != before.fire_at_ms:
+        _give_up_key(context, before)
     context.drop_job(before)
     context.put_job(after, spec_bytes, new_payload)
     context.record_event("update", before, after, actor=command.actor)
     context.change("update", before, after)
     return Reply(state=flows.begin_if_due(context, after), content=(spec_bytes, new_payload))
+
+
+def _refuse_update(context: ApplyContext, job: JobState, seen: Status) -> Reply | None:
+    """Return a rejection of the update of a job that is past SCHEDULED, or None if it is due and has not started.
+
+    A redriven job can be changed until it starts again.
+    """
+    name = format_job_id(job.job_id)
+    if context.group_state.format < 8:
+        return Reply("job-not-scheduled", f"{name} is {seen.name}: only a SCHEDULED job can be changed", job)
+    if seen is Status.QUEUED and job.status == SCHEDULED and not (job.outcome == Outcome.RELEASED and _was_released(context, job)):
+        return None
+    why = "has finished" if is_final(job) else "has started"
+    return Reply("job-not-scheduled", f"{name} {why} ({seen.name}), so it cannot be changed", job)
+
+
+def _was_released(context: ApplyContext, job: JobState) -> bool:
+    """Return whether a worker has received the job and handed it back, which is not counted as an attempt."""
+    row = context.done_row(job).job if is_final(job) else context.job_row(job)
+    return decode_spec(split_job(row)[0]).attempt_data.was_released
+
+
+def _give_up_key(context: ApplyContext, job: JobState) -> None:
+    """Let a key's other jobs pass one that is postponed. It holds its key if it was claimed, but never reached a worker."""
+    row = context.key_index().row_to_change(key_digest(job.tenant, job.queue, job.job_key))
+    if row.holder == job.job_id:
+        row.holder = b""
 
 
 def _other_version(job: JobState, wanted: int) -> Reply:
@@ -235,6 +268,7 @@ def _changed_spec(spec: JobSpec, command: UpdateJob) -> JobSpec:
     if spec.defaulted:
         given = DEFAULTED_TIMEOUT * ("timeout_ms" in changes) | DEFAULTED_RETRY * bool(changes.keys() - {"timeout_ms", "labels"})
         changes["defaulted"] = spec.defaulted & ~given
+    changes |= {name: command.spec_changes[name] for name in _RETENTIONS if name in command.spec_changes}
     if "max_attempts" in changes:
         changes.setdefault("retry_for_ms", -1)
     if "initial_backoff_ms" in changes:
@@ -266,6 +300,8 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
     if run_at_ms != before.run_at_ms:
         after = context.delayed(after, context.stamp_ms if command.run_at_ms == -1 else 0)
     lane, fire_at_ms = placed(before.job_id, run_at_ms, new_spec.window_ms)
+    if fire_at_ms <= before.fire_at_ms and context.visible_status(before) is Status.QUEUED:
+        return replace(after, lane=lane, run_at_ms=run_at_ms)  # an earlier time must not send a due job to the back of its queue
     fire_at_ms, held = context.settle_due(fire_at_ms)
     return replace(after, lane=lane, fire_at_ms=fire_at_ms, held=held, run_at_ms=run_at_ms)
 
@@ -302,6 +338,24 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
     after = schedules.cancel_job(context, before, actor=command.actor)
     fan_out.cancel_first_children(context, after)
     return Reply(state=after)
+
+
+@rule(CancelUnstarted)
+def cancel_unstarted(context: ApplyContext, command: CancelUnstarted) -> Reply:
+    """Cancel a job as `cancel` does, but change nothing if it has ever started."""
+    job = context.find(command.job_id, command.tenant)
+    if job is None or not _has_started(context, job):
+        return cancel(context, command)
+    status = context.visible_status(job).name
+    remedy = "" if is_final(job) else "; to stop it anyway, cancel it without if_not_started"
+    return Reply("job-started", f"{format_job_id(job.job_id)} has already started and is {status}, so it was not cancelled{remedy}", job)
+
+
+def _has_started(context: ApplyContext, job: JobState) -> bool:
+    """Return whether some of a job's work may have been done. A flow starts with its first task, and a parent with its first child."""
+    if job.attempt or job.first_started_at_ms or (link_of(job).stage and counts_of(context.txn, job).total):
+        return True
+    return bool(job.fencing) and _was_released(context, job)
 
 
 @rule(Fire)

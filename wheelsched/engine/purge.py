@@ -4,28 +4,32 @@ from __future__ import annotations
 
 from typing import Final
 
+from wheelsched.engine import expiries
 from wheelsched.engine.blobs import free_result_blob
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
-from wheelsched.model.commands import PurgeFinishedJobs, Reply
+from wheelsched.model.commands import PurgeExpiredJobs, PurgeFinishedJobs, Reply
+from wheelsched.model.expiries import expiry_key, expiry_ms
 from wheelsched.model.fan_out import link_of, needs_child
 from wheelsched.model.flows import is_flow, needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
-from wheelsched.model.rows import FinishedJobRow, JobState, decode_done
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, is_final
 
 # The version of a job after create, claim and success. Such a job has no rows in `attempts`.
 _VERSION_PLAIN: Final = 3
 # A range deletion costs about three point deletions and slows later reads, so it is used only for at least this many rows.
 _RANGE_ROWS_MIN: Final = 8
+# An expired job that must stay is examined again after a tenth of the time that it is overdue, within these bounds.
+_RECHECK_MS_MIN, _RECHECK_MS_MAX = 60_000, 86_400_000
 
 
 @rule(PurgeFinishedJobs)
 def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
 
-    A job stays while its idempotency key must be remembered, or its flow or parent needs it. The reply's `cursor` says where to continue,
-    and is empty at the end.
+    A job stays while its idempotency key must be remembered, or its flow or parent needs it. One with a retention of its own is left to
+    `purge_expired`. The reply's `cursor` says where to continue, and is empty at the end.
     """
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
@@ -41,7 +45,7 @@ def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
             continue
         if state.run is not None and (_is_needed_by_flow(context, state) or _is_needed_by_parent(context, state)):
             continue
-        if only is not None and only.get(state.job_id) != state.version:
+        if (only is not None and only.get(state.job_id) != state.version) or expiry_ms(state, done.job) is not None:
             continue
         forget_finished(context, done)
         removed.append(key)
@@ -50,6 +54,26 @@ def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     _delete_done(context, removed, head, start)
     cursor = rows[-1][0][len(prefix) :] if len(rows) == command.limit else b""
     return Reply(count=len(removed), cursor=cursor)
+
+
+@rule(PurgeExpiredJobs)
+def purge_expired(context: ApplyContext, command: PurgeExpiredJobs) -> Reply:
+    """Delete the listed jobs whose own retention has ended, unless their flow or parent needs them. The reply counts them."""
+    txn, only, count = context.txn, dict(command.only), 0
+    for entry_ms, job_id in command.entries:
+        txn.delete(keys.SCHEDULES, expiry_key(context.group, entry_ms, job_id))
+        job = txn.state(job_id)
+        if job is None or not is_final(job) or (at_ms := expiry_ms(job, context.done_row(job).job)) is None:
+            continue
+        if at_ms > command.now_ms:
+            expiries.add_at(txn, context.effects, job_id, at_ms)
+        elif only.get(job_id) != job.version or _is_needed_by_flow(context, job) or _is_needed_by_parent(context, job):
+            wait_ms = min(max((command.now_ms - at_ms) // 10, _RECHECK_MS_MIN), _RECHECK_MS_MAX)
+            expiries.add_at(txn, context.effects, job_id, command.now_ms + wait_ms)
+        else:
+            forget_finished(context, context.take_done(job))
+            count += 1
+    return Reply(count=count)
 
 
 def _is_needed_by_flow(context: ApplyContext, state: JobState) -> bool:
@@ -87,6 +111,7 @@ def forget_finished(context: ApplyContext, done: FinishedJobRow) -> None:
         context.txn.put_state(state.job_id, None)
         return
     drop_attempts(context, state)
+    expiries.remove(context.txn, state, done.job)
     if done.result:
         free_result_blob(context.txn, state.job_id, done.result)
     context.forget("purge", state, done.job)

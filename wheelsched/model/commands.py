@@ -189,7 +189,7 @@ class ClearTasks(Command, frozen=True, tag="clear"):
 
 @traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER, one_job=True)
 class UpdateJob(Command, frozen=True, tag="u"):
-    """Change a SCHEDULED job. A field that is -1 or None leaves the job's value unchanged."""
+    """Change a SCHEDULED job or, from format 8 on, a QUEUED one that has not started. A field that is -1 or None changes nothing."""
 
     job_id: bytes
     tenant: str
@@ -218,6 +218,11 @@ class Cancel(Command, frozen=True, tag="x"):
     actor: str = ""
     successor: SuccessorOccurrence | None = None  # required when cancelling a schedule's next occurrence
     if_version: int = 0  # the job's expected version; 0 for any
+
+
+@traits(RepeatSafety.SAFE, one_job=True, since=8)
+class CancelUnstarted(Cancel, frozen=True, tag="x8"):
+    """Cancel a job only if it has never started."""
 
 
 @traits(RepeatSafety.SAFE, needs_lease=True)
@@ -316,7 +321,7 @@ class Acknowledge(Command, frozen=True, tag="ack"):
 
 @traits(RepeatSafety.SAFE, one_job=True, since=8)
 class SetDefaults(Command, frozen=True, tag="defaults"):
-    """Give a running job its function's retry policy and timeout, each unless the job has its own."""
+    """Give a running job its function's retry policy, timeout and retention, each unless the job has its own."""
 
     job_id: bytes
     attempt: int
@@ -324,6 +329,8 @@ class SetDefaults(Command, frozen=True, tag="defaults"):
     tenant: str = ""
     retry: tuple[int, ...] | None = None  # a `RetryDefault`
     timeout_ms: int = -1
+    retention_ms: int = -1
+    dead_retention_ms: int = -1
 
 
 @traits(RepeatSafety.SAFE, one_job=True, since=3)
@@ -460,6 +467,18 @@ class PurgeFinishedJobs(Command, frozen=True, tag="p"):
     limit: int = 200
     after: bytes = b""
     only: tuple[tuple[bytes, int], ...] | None = None  # if set, delete only these (job id, version) pairs
+
+
+@traits(RepeatSafety.SAFE, since=8)
+class PurgeExpiredJobs(Command, frozen=True, tag="p8"):
+    """Take `entries` out of the expiry index (`expiries.py`), and delete the jobs in `only` if their own retention has ended by `now_ms`.
+
+    Any other job of these entries gets a later one.
+    """
+
+    now_ms: int
+    entries: tuple[tuple[int, bytes], ...]  # (time, job id)
+    only: tuple[tuple[bytes, int], ...] = ()  # (job id, version)
 
 
 @traits(RepeatSafety.SAFE, constant_work=True)

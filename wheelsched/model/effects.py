@@ -99,6 +99,12 @@ class ParentCancelled(msgspec.Struct, frozen=True, gc=False):
     """A parent with unfinished children was cancelled, so the leader may have to propose `CancelChildren` commands."""
 
 
+class ExpiryAdded(msgspec.Struct, frozen=True, gc=False):
+    """The group's expiry index (`expiries.py`) has a new entry at `at_ms`."""
+
+    at_ms: int
+
+
 class RestoreHoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
@@ -148,6 +154,7 @@ Effect = (
     | MissedRunCreated
     | OverlapCancelDeferred
     | ParentCancelled
+    | ExpiryAdded
     | RestoreHoldReleased
     | StandbyNodesPromoted
     | FormatRaised

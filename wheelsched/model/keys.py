@@ -136,6 +136,7 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
 # - `x`: a `Cancel` that `overlap: replace` has deferred; `g`: the slots of `engine/flow_concurrency.py` (both from format 2 on).
 # - `i`, `j` and `l`: the index of job keys (`job_keys.py`).
 # - `m`, `p` and `y`: parents and their children (`fan_out.py`).
+# - `X`: the finished jobs that have a retention of their own (`expiries.py`).
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:

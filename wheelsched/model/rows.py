@@ -167,6 +167,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     defaulted: int = 0  # the `DEFAULTED_` bits of the options that nobody gave (`engine/default_rules.py`); since format 8
     needs_child_success: bool = False  # a parent becomes DEAD instead of running if a child did not succeed; since format 8
     retry_curve: RetryCurve | None = None  # replaces the backoffs, if `initial_backoff_ms` is `HAS_CURVE`; since format 8
+    retention_ms: int = -1  # how long the job is kept once it has finished, unless it is DEAD; -1 for its queue's; since format 8
+    dead_retention_ms: int = -1  # the same for a DEAD job
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -287,6 +289,15 @@ def with_retry(spec: JobSpec, retry: RetryDefault) -> JobSpec:
     return msgspec.structs.replace(spec, **_RETRY_DEFAULTS | given | {"initial_backoff_ms": HAS_CURVE, "retry_curve": curve})
 
 
+def with_default_retention(spec: JobSpec, retention_ms: int, dead_retention_ms: int) -> JobSpec:
+    """Return a spec with each of these retentions unless it has its own, or the same object if that changes nothing. -1 is none."""
+    if spec.retention_ms < 0 <= retention_ms:
+        spec = msgspec.structs.replace(spec, retention_ms=retention_ms)
+    if spec.dead_retention_ms < 0 <= dead_retention_ms:
+        spec = msgspec.structs.replace(spec, dead_retention_ms=dead_retention_ms)
+    return spec
+
+
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A queue's settings, stored in the meta group. A limit of -1 means no limit."""
 
@@ -342,6 +353,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _ARRAY_OF_11: Final = 0x9B  # the first byte of a msgpack array with 11 elements
+_ARRAY_OF_16_OR_MORE: Final = 0xDC
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(JobState).decode
 _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
@@ -481,6 +493,11 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
     invariant(format_byte == 1, "row_format_known", first_byte=format_byte)
     start = _JOB_HEADER_SIZE + tenant_size + queue_size
     return row[start : start + spec_size], row[start + spec_size :]
+
+
+def has_long_spec(row: bytes) -> bool:
+    """Return whether a job row's spec has 16 or more fields, without decoding it. A shorter one has no retention."""
+    return row[_JOB_HEADER_SIZE + row[_NAME_SIZES_AT] + row[_NAME_SIZES_AT + 1]] == _ARRAY_OF_16_OR_MORE
 
 
 def with_spec(row: bytes, spec: bytes) -> bytes:

@@ -71,6 +71,8 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.SCHEDULED, "update", Status.QUEUED),
     (Status.SCHEDULED, "cancel", Status.CANCELLED),
     (Status.SCHEDULED, "skip", Status.SKIPPED),
+    (Status.QUEUED, "update", Status.SCHEDULED),
+    (Status.QUEUED, "update", Status.QUEUED),
     (Status.QUEUED, "claim", Status.RUNNING),
     (Status.QUEUED, "cancel", Status.CANCELLED),
     (Status.QUEUED, "start_deadline", Status.SKIPPED),

@@ -24,6 +24,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Fire
 from wheelsched.model.effects import (
     Effect,
+    ExpiryAdded,
     JobsChanged,
     MissedRunCreated,
     OccurrencesSkipped,
@@ -545,6 +546,8 @@ class Dispatcher:
                     self._propose(effect.command.job_id, effect.command)
                 case ParentCancelled():
                     self._child_cancellations.begin(group)
+                case ExpiryAdded():
+                    self.purger.expiries.note(group, effect.at_ms)
                 case RestoreHoldReleased() | StandbyNodesPromoted():
                     self._refresh_hold()
                 case ScheduleChanged():

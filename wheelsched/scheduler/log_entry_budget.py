@@ -39,6 +39,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.ClaimJobsOnCreate: lambda command: len(command.job_ids) * _ROW,
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.PurgeFinishedJobs: lambda command: command.limit / 2,
+    c.PurgeExpiredJobs: lambda command: len(command.entries) / 2,
     c.RewindJobs: lambda command: command.work,
     c.RewindSchedule: lambda command: 2 + len(command.skips) * _ROW,
     c.RewindOtherRows: lambda command: command.limit / 2,

@@ -399,9 +399,10 @@ async def test_a_job_is_cancelled_only_at_the_version_that_if_match_names() -> N
             assert (await api.call("DELETE", path, If_Match='"v2"')).json["status"] == "CANCELLED"
 
 
-async def test_what_is_past_scheduled_is_not_changed() -> None:
+async def test_a_job_that_has_started_is_not_changed() -> None:
     async with serving() as api:
         job = await api.create()
+        await api.claim(job["queue"])
         answer = await api.call("PATCH", f"/v1/jobs/{job['job_id']}", {"priority": "bulk"})
         assert (answer.status, answer.json["code"]) == (409, "job-not-scheduled")
         for fields in ({"queue": "b"}, {"target": {"type": "task"}}, {"delay_s": 1, "run_at": NOW}, {"delay_s": -1}, {"labels": None}):

@@ -256,10 +256,9 @@ def test_an_update_names_the_version_it_has_seen(group: EngineGroup) -> None:
     assert group.do(patch(state, priority=2, if_version=1)).refusal == "version-mismatch"
 
 
-def test_only_a_scheduled_job_can_be_changed(group: EngineGroup) -> None:
+def test_a_job_that_has_started_cannot_be_changed(group: EngineGroup) -> None:
     state = group.create()
     group.fire()
-    assert group.do(patch(state, priority=0)).refusal == "job-not-scheduled"
     running = group.claim(state)
     assert group.do(patch(state, priority=0)).refusal == "job-not-scheduled"
     must(group.do(a_completion(running, Outcome.RETRYABLE_FAILURE, retry_after_ms=99)))

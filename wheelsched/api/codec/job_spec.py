@@ -176,6 +176,8 @@ def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent
         and model.timeout_s is UNSET
         and model.start_deadline_s is UNSET
         and model.labels is UNSET
+        and model.retention_s is UNSET
+        and model.dead_retention_s is UNSET
         and model.payload_ref is UNSET
         and not isinstance(model.target, HttpTarget)
         and not window_ms
@@ -224,6 +226,8 @@ def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: li
     if retry.for_s is not UNSET or (max_attempts or 0) > limits.RETRY_PERIOD_ATTEMPTS:
         # A larger number is already among the faults, but the spec is encoded before they are raised.
         max_attempts = limits.RETRY_PERIOD_ATTEMPTS
+    if model.retention_s is not UNSET or model.dead_retention_s is not UNSET:
+        node.upgrade.require(8, "a job's own retention")
     timeout_s, target = model.timeout_s, None
     if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
@@ -234,6 +238,8 @@ def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: li
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
         "timeout_ms": ms_of(timeout_s, None),
         "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, CommonJobRequestFields) else None,
+        "retention_ms": ms_of(model.retention_s, None),
+        "dead_retention_ms": ms_of(model.dead_retention_s, None),
         "labels": labels,
         "target": target,
     }

@@ -202,8 +202,15 @@ def _option_fields(spec: JobSpec, visible: TemplateView = WHOLE) -> dict[str, An
     }
     if spec.start_deadline_ms >= 0:
         fields["start_deadline_s"] = to_seconds(spec.start_deadline_ms)
+    if spec.retention_ms >= 0 or spec.dead_retention_ms >= 0:
+        fields |= _retention_fields(spec)
     fields["labels"] = spec.labels  # last, as in the schema, because `spec_fragments` relies on this order
     return fields
+
+
+def _retention_fields(spec: JobSpec) -> dict[str, Any]:
+    own = {"retention_s": spec.retention_ms, "dead_retention_s": spec.dead_retention_ms}
+    return {name: to_seconds(ms) for name, ms in own.items() if ms >= 0}
 
 
 def target_of(spec: JobSpec, *, has_content: bool, is_masked: bool) -> Raw:
@@ -311,6 +318,8 @@ def _claim_fields(spec: JobSpec) -> dict[str, Any]:
     fields: dict[str, Any] = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
     if spec.defaulted:
         fields["defaulted"] = _DEFAULTED[spec.defaulted & ~DEFAULTED_KNOWN]
+    if spec.retention_ms >= 0 or spec.dead_retention_ms >= 0:
+        fields |= _retention_fields(spec)
     if spec.traceparent:
         fields["traceparent"] = spec.traceparent
     if spec.attempt_data.checkpoint:
@@ -444,7 +453,7 @@ def _flow_option_fields(spec: JobSpec, visible: TemplateView) -> dict[str, Any]:
             fields |= _content(own, task.payload)
         if task.priority != -1:
             fields["priority"] = PRIORITY_NAMES[task.priority]
-    return {"timing": _timing(spec.window_ms), "labels": spec.labels, "tasks": Raw(encode(rendered))}
+    return {"timing": _timing(spec.window_ms), **_retention_fields(spec), "labels": spec.labels, "tasks": Raw(encode(rendered))}
 
 
 def _last_run(record: JobRecord) -> schedule_schemas.LastRun:

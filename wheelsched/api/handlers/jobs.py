@@ -34,7 +34,7 @@ from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import Cancel, CancelUnstarted, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.retry_conversions import patched_retry
@@ -272,7 +272,8 @@ async def _required_version(node: Node, request: Request, job_id: bytes) -> int:
 async def delete(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     version = await _required_version(node, request, job_id)
-    reply = await node.jobs.change(Cancel(job_id, request.tenant, request.actor, if_version=version))
+    kind = CancelUnstarted if choice_in(request, "if_not_started", "false", "true") == "true" else Cancel
+    reply = await node.jobs.change(kind(job_id, request.tenant, request.actor, if_version=version))
     if reply.refusal:
         raise refusal(reply)
     record = await _record_after(node, request, job_id, reply)

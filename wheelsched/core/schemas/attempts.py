@@ -20,7 +20,7 @@ from wheelsched.core.schemas.base import (
     batch_item,
 )
 from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, ReleaseReason, StatusName, TriggerName
-from wheelsched.core.schemas.jobs import ChildrenInfo, IntervalInfo, NominalReading, Retry
+from wheelsched.core.schemas.jobs import ChildrenInfo, DeadRetentionS, IntervalInfo, NominalReading, RetentionS, Retry
 
 _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
 _UP_TO_A_BATCH: Final = {"maxItems": limits.BATCH_ITEMS_MAX}
@@ -123,6 +123,8 @@ class DefaultsRequest(RequestModel, kw_only=True):
 
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
+    retention_s: RetentionS | UnsetType = UNSET
+    dead_retention_s: DeadRetentionS | UnsetType = UNSET
 
 
 class BatchCompletion(Completion, kw_only=True):
@@ -202,6 +204,8 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
         Annotated[list[str], Meta(description="Which of `retry` and `timeout_s` nobody has given the job. Absent before format 8.")]
         | UnsetType
     ) = UNSET
+    retention_s: float | UnsetType = UNSET
+    dead_retention_s: float | UnsetType = UNSET
     schedule: str | UnsetType = UNSET
     scheduled_for: Instant | UnsetType = UNSET
     data_interval: IntervalInfo | UnsetType = UNSET

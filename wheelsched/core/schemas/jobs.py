@@ -166,6 +166,22 @@ class HttpTarget(RequestModel, tag_field="type", tag="http", kw_only=True):
 
 Target = TaskTarget | HttpTarget
 PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24 hours, to use instead of `payload`.")]
+RetentionS = Annotated[
+    float,
+    Meta(
+        ge=0,
+        le=limits.RETENTION_S_MAX,
+        description="How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention.",
+    ),
+]
+DeadRetentionS = Annotated[
+    float,
+    Meta(
+        ge=0,
+        le=limits.RETENTION_S_MAX,
+        description="How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer.",
+    ),
+]
 
 
 class CommonJobRequestFields(RequestModel, kw_only=True):
@@ -189,6 +205,8 @@ class CommonJobRequestFields(RequestModel, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
+    retention_s: RetentionS | UnsetType = UNSET
+    dead_retention_s: DeadRetentionS | UnsetType = UNSET
     labels: Labels | UnsetType = UNSET
 
 
@@ -333,6 +351,8 @@ class JobPatch(RequestModel, kw_only=True):
     payload_ref: PayloadRef | UnsetType = UNSET
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
+    retention_s: RetentionS | UnsetType = UNSET
+    dead_retention_s: DeadRetentionS | UnsetType = UNSET
     labels: Labels | UnsetType = UNSET
 
 
@@ -397,6 +417,8 @@ class Job(ResponseModel, kw_only=True):
     retry: RetryInfo
     timeout_s: float
     start_deadline_s: float | UnsetType = UNSET
+    retention_s: float | UnsetType = UNSET
+    dead_retention_s: float | UnsetType = UNSET
     labels: dict[str, str]
     version: int
     attempt: int

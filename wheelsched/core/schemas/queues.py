@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -22,9 +22,6 @@ class Weights(RequestModel, kw_only=True):
     critical: Annotated[int, _weight(70)] | UnsetType = UNSET
     default: Annotated[int, _weight(25)] | UnsetType = UNSET
     bulk: Annotated[int, _weight(5)] | UnsetType = UNSET
-
-
-RETENTION_S_MAX: Final = 10 * limits.DELAY_S_MAX
 
 
 class QueuePut(RequestModel, kw_only=True):
@@ -60,7 +57,8 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType = UNSET
     retention_s: Annotated[float, setting(
         "How long finished jobs are kept.",
-        title="Keep finished jobs for", ge=0, le=RETENTION_S_MAX, default=limits.RETENTION_MS_DEFAULT / 1_000, default_text="30 days",
+        title="Keep finished jobs for", ge=0, le=limits.RETENTION_S_MAX, default=limits.RETENTION_MS_DEFAULT / 1_000,
+        default_text="30 days",
         details="Dead letters are kept for 90 days, or until they are redriven or discarded.",
     )] | UnsetType = UNSET
     weights: Annotated[Weights, setting(

@@ -223,6 +223,8 @@ class JobTemplateInfo(ResponseModel, kw_only=True):
     retry: RetryInfo | UnsetType = UNSET
     timeout_s: float | UnsetType = UNSET
     start_deadline_s: float | UnsetType = UNSET
+    retention_s: float | UnsetType = UNSET
+    dead_retention_s: float | UnsetType = UNSET
     labels: dict[str, str]
 
 

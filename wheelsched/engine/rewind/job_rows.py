@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.core.ids import key_digest
+from wheelsched.engine import expiries
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.rewind.job_times import JobClock
@@ -60,7 +61,8 @@ def _correct_finished(context: ApplyContext, clock: JobClock, before: JobState) 
         if after.run is not None and after.run.schedule_id and after.status != DISCARDED:
             context.drop_run(before)
             txn.put(keys.SCHEDULES, keys.run_key(group, after.run.schedule_id, after.fire_at_ms, run_instant_ms(after), after.job_id), b"")
-    txn.put(keys.DONE, done_key_of(group, after), encode_row(replace(done, state=after)))
+    expiries.remove(txn, done.state, done.job)
+    context.put_done(replace(done, state=after))
     txn.put_state(after.job_id, after)
     return after
 

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
-from wheelsched.model.rows import JobState, ready_index_of
+from wheelsched.model.rows import TIMER, JobState, ready_index_of_flags
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
 from wheelsched.scheduler.ready.queues import QueueState
@@ -117,7 +117,8 @@ class ScheduleConcurrencyLimit(JobConcurrencyLimit):
         return self._count_runs()
 
     def park(self, queue: QueueState, state: JobState, record: bytes) -> None:
-        self._parked.add(ReadyQueueRef(queue, state.lane, ready_index_of(state)), record)
+        # The record may be stale, and the job may have another priority now. A ready queue holds only the records of its own priority.
+        self._parked.add(ReadyQueueRef(queue, state.lane, ready_index_of_flags(TIMER.unpack(record)[3])), record)
 
     def unpark(self) -> list[QueueState]:
         capacity = self.capacity() if self._parked else 0

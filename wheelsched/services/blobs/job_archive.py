@@ -23,7 +23,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
-from wheelsched.model.commands import PurgeFinishedJobs
+from wheelsched.model.commands import PurgeExpiredJobs
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
@@ -32,7 +32,7 @@ from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import paced
 from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
-from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger
+from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger, Purge
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 
@@ -73,7 +73,7 @@ class ArchivingPurger(JobPurger):
         self._rng = rng
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
         # (job id, version) of the buffered jobs, by group and purge.
-        self._purges: dict[tuple[int, PurgeFinishedJobs], list[tuple[bytes, int]]] = defaultdict(list)
+        self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)
         self._collected: set[bytes] = set()
         self._over_since_ms = 0  # when the longest-waiting job's retention expired
         self._is_failing = False
@@ -107,11 +107,12 @@ class ArchivingPurger(JobPurger):
             self._clear()
         return count
 
-    async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
-        if command.status == Status.DISCARDED or command.tenant == SYSTEM:
+    async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
+        if not over or over[0].status == Status.DISCARDED or over[0].tenant == SYSTEM:
             return await self._propose(group, command)
-        # Other jobs may finish among these during the upload. If that pushed one beyond the limit, it would be archived twice.
-        command = replace(command, limit=SLICE_JOBS, only=None)
+        if not isinstance(command, PurgeExpiredJobs):
+            # Other jobs may finish among these during the upload. If that pushed one beyond the limit, it would be archived twice.
+            command = replace(command, limit=SLICE_JOBS, only=None)
         async for state in paced(over):
             # A range may be scanned again from its start, and collected rows are still there until they are purged.
             if state.job_id not in self._collected:
@@ -120,7 +121,7 @@ class ArchivingPurger(JobPurger):
             await self._write_and_purge()  # a small write tests whether the object store is back as well as a full file does
         return len(over)
 
-    async def _collect(self, group: int, command: PurgeFinishedJobs, state: JobState) -> None:
+    async def _collect(self, group: int, command: Purge, state: JobState) -> None:
         assert self.line_of is not None
         line = b""
         with LogAndSuppressErrors(
@@ -134,8 +135,11 @@ class ArchivingPurger(JobPurger):
         self._files[format_instant(state.finished_at_ms)[:10]] += line
         self._purges[group, command].append((state.job_id, state.version))
         self._collected.add(state.job_id)
-        retention_ms = self._now_ms() - command.before_ms
-        self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, kept_until_ms(state)))
+        if isinstance(command, PurgeExpiredJobs):
+            over_since_ms = command.entries[0][0]
+        else:
+            over_since_ms = max(state.finished_at_ms + self._now_ms() - command.before_ms, kept_until_ms(state))
+        self._over_since_ms = min(self._over_since_ms, over_since_ms)
 
     async def _write_and_purge(self) -> None:
         """Write the buffered jobs to the archive, then purge them. If the store is unreachable, raise `Unavailable` and keep them."""

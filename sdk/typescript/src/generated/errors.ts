@@ -65,10 +65,17 @@ export class NotAcceptableError extends WheelschedError {
   override readonly status = 406;
 }
 
-/** The job cannot be changed because it is no longer SCHEDULED. */
+/** The job cannot be changed because it has started or finished. */
 export class JobNotScheduledError extends WheelschedError {
   override readonly name = "JobNotScheduledError";
   override readonly code = "job-not-scheduled";
+  override readonly status = 409;
+}
+
+/** The job was not cancelled, because it has started and the request had `ifNotStarted`. */
+export class JobStartedError extends WheelschedError {
+  override readonly name = "JobStartedError";
+  override readonly code = "job-started";
   override readonly status = 409;
 }
 
@@ -220,6 +227,7 @@ export const ERROR_BY_CODE = new Map<string, typeof WheelschedError>([
   ["method-not-allowed", MethodNotAllowedError],
   ["not-acceptable", NotAcceptableError],
   ["job-not-scheduled", JobNotScheduledError],
+  ["job-started", JobStartedError],
   ["job-finished", JobFinishedError],
   ["name-taken", NameTakenError],
   ["stale-lease", StaleLeaseError],

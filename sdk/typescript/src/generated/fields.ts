@@ -40,6 +40,7 @@ export const RENAMED_FIELDS: ReadonlySet<string> = new Set([
   "count_every_response",
   "creates_per_s",
   "data_interval",
+  "dead_retention_s",
   "default_time_zone",
   "delay_s",
   "delays_s",

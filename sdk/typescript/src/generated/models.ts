@@ -171,6 +171,10 @@ export interface BatchJob {
   timeoutS?: number | undefined;
   /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
   startDeadlineS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string> | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -429,6 +433,8 @@ export interface ClaimedJobInfo {
   labels: Record<string, string>;
   /** Which of `retry` and `timeoutS` nobody has given the job. Absent before format 8. */
   defaulted?: Array<string>;
+  retentionS?: number;
+  deadRetentionS?: number;
   schedule?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   scheduledFor?: string;
@@ -714,6 +720,10 @@ export interface DefaultsRequest {
   retry?: Retry | undefined;
   /** How long one attempt may run, in seconds. */
   timeoutS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
 }
 
 /** How many jobs workers could be running now in some queues. */
@@ -804,6 +814,10 @@ export interface FlowTask {
   timeoutS?: number | undefined;
   /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
   startDeadlineS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string> | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -844,6 +858,10 @@ export interface FlowTaskOutput {
   timeoutS?: number;
   /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
   startDeadlineS?: number;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string>;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -1028,6 +1046,8 @@ export interface Job {
   retry: RetryInfo;
   timeoutS: number;
   startDeadlineS?: number;
+  retentionS?: number;
+  deadRetentionS?: number;
   labels: Record<string, string>;
   version: number;
   attempt: number;
@@ -1100,6 +1120,10 @@ export interface JobCreate {
   timeoutS?: number | undefined;
   /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
   startDeadlineS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string> | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -1191,6 +1215,10 @@ export interface JobPatch {
   retry?: Retry | undefined;
   /** How long one attempt may run, in seconds. */
   timeoutS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string> | undefined;
 }
@@ -1227,6 +1255,10 @@ export interface JobTemplate {
   timeoutS?: number | undefined;
   /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
   startDeadlineS?: number | undefined;
+  /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
+  retentionS?: number | undefined;
+  /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
+  deadRetentionS?: number | undefined;
   /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
   labels?: Record<string, string> | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -1252,6 +1284,8 @@ export interface JobTemplateInfo {
   retry?: RetryInfo;
   timeoutS?: number;
   startDeadlineS?: number;
+  retentionS?: number;
+  deadRetentionS?: number;
   labels: Record<string, string>;
 }
 
@@ -1422,7 +1456,7 @@ export interface Problem {
   status: number;
   detail: string;
   /** Identifies the error. A later release may add codes; handle an unknown one by its `status`. */
-  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
+  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "job-started" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
   errors?: Array<FaultInfo>;
   quota?: string;
   requiredFormat?: number;
