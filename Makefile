@@ -117,7 +117,7 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 # It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
 release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP) newest-venv)
 	@VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
-	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(PARTS)
+	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(if $(filter-out 0,$(COMMIT)),--commit) $(PARTS)
 
 .PHONY: newest-venv
 newest-venv:
@@ -188,11 +188,11 @@ docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
 
 # The last step of docs/contributing/releasing.md. It records the documented names and, for a new format, data fixtures.
-# It also saves the release check's results, which the next release needs in order to skip a part.
-release-record: $(VENV)/.extra-test
+# It fails while any part of the release check has not passed.
+release-record: $(VENV)/.extra-test newest-venv
+	VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) $(PYTHON) .ci/release-check --verify
 	$(PYTHON) -m tests.public.record
 	$(PYTHON) -m tests.formats.record
-	$(PYTHON) .ci/release-check --save
 	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py
 	$(PYTHON) -m pytest -q tests/e2e/test_recorded_data.py::test_{a_single_node,three_nodes}'[$(FORMAT)-'{directory,backup,continuous}']' \
 	  tests/e2e/test_recorded_data.py::test_the_data_of_dev_is_split_into_32_groups_on_three_nodes

@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-RELEASED_RESULTS: Final = ".ci/release/results.jsonl"
+RESULTS: Final = ".ci/release/results.jsonl"
 # Every part depends on these: the pinned packages, the build, and the code that starts the part.
 COMMON_INPUTS: Final = ("pyproject.toml", "requirements.lock", "setup.py", "native", ".ci/release-check", ".ci/release/part.py")
 # A run may write to these. The patterns match only at the top of the tree, where a user would redirect the output.
-NEVER_INPUTS: Final = (f":!{RELEASED_RESULTS}", ":(exclude,glob)*.log", ":(exclude,glob)*.out")
+OUTPUTS: Final = (f":!{RESULTS}", ":(exclude,glob)*.log", ":(exclude,glob)*.out")
+# The changelog gets its date after the check. CI runs every test that reads it.
+NEVER_INPUTS: Final = (*OUTPUTS, ":!CHANGELOG.md")
 # The whole tree. A part's own entry counts separately, so editing one entry does not affect the other parts.
 WHOLE_TREE: Final = (".", ":!.ci/release/parts.py")
 # These environment variables change what a test does, such as its size or whether it may be skipped.
@@ -31,6 +33,7 @@ class Part:
     Attributes:
         command: A Bash command. It runs at the top of the tree, and `$VENV` names its virtual environment.
         inputs: Git pathspecs for the files that it depends on. A Python file named here brings the test modules that it imports.
+        protects_data: It checks that no job or stored data is lost. Such parts start before all others.
         alone: It needs the machine to itself, because the product's own time limits would fail it on a busy one.
         uses: Names for what it overwrites or locks outside its temporary folders. Two parts that share a name never run at once.
         prepare: A command that installs what it needs. These commands run in turn, before any part starts.
@@ -43,6 +46,7 @@ class Part:
     summary: str
     command: str
     inputs: tuple[str, ...] = WHOLE_TREE
+    protects_data: bool = False
     alone: bool = False
     uses: tuple[str, ...] = ()
     prepare: str = ""

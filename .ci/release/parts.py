@@ -47,6 +47,20 @@ PARSERS = (
     "wheelsched/core/limits.py",
     ".ci/address-sanitizer",
 )
+# The inputs of the parts that test packaging, platforms and frameworks. Other parts test the node behind them.
+STARTING = ("wheelsched/cli", "wheelsched/runtime", "wheelsched/core/settings.py")
+OPERATING = (*STARTING, "wheelsched/node", "wheelsched/cluster", "wheelsched/services/backup")
+WORKER = ("wheelsched/client", "wheelsched/worker", "wheelsched/leasing", "sdk/python")
+LAPTOP = (*STARTING, *WORKER, "wheelsched/store", "wheelsched/executor", "wheelsched/testing", "tests/platforms", "README.md")
+SYSTEMD_GUIDES = tuple(f"docs/{name}.md" for name in ("backups", "crontab", "deploying", "executable", "upgrading"))
+PODS = (*OPERATING, "wheelsched/client", "conf/helm", "conf/container", "docs/kubernetes.md", "tests/pods", ".ci/pods-test")
+CELERY_APPLICATIONS = (
+    "wheelsched/celery",
+    "wheelsched/client",
+    "wheelsched/leasing",
+    "tests/harness/celery_applications.py",
+    ".ci/celery-applications",
+)
 
 
 def without(*paths: str) -> str:
@@ -55,7 +69,8 @@ def without(*paths: str) -> str:
 
 def on_pods(name: str, summary: str, files: str) -> Part:
     command = f"{MAKE} pods-test ARGS='{files}'"
-    return Part(name, f"{summary} It needs root and micromamba.", command, uses=(POD_IMAGES, TYPESCRIPT_BUILD, APT), prepare=RELEASE_EXTRA)
+    uses = (POD_IMAGES, TYPESCRIPT_BUILD, APT)
+    return Part(name, f"{summary} It needs root and micromamba.", command, inputs=PODS, uses=uses, prepare=RELEASE_EXTRA)
 
 
 PARTS = [
@@ -65,11 +80,13 @@ PARTS = [
         f"{IN_FULL} {PYTEST_PARALLEL} tests/{{unit,contract,public}}",
         inputs=(".",),
         prepare=f"{MAKE} $VENV/.extra-dev",
+        protects_data=True,
     ),
     Part(
         "integration",
         "The integration tests with all their seeds, and the example's tests.",
         f"{IN_FULL} {PYTEST_PARALLEL} tests/integration examples {without(BENCHMARKS, MONTH)}",
+        protects_data=True,
     ),
     Part("check-month", "A simulated month of incidents, which the check must report.", f"{IN_FULL} {PYTEST} {MONTH}"),
     Part(
@@ -106,15 +123,28 @@ PARTS = [
             "tests/integration/jobs/test_batches.py",
             *(f"tests/contract/test_native_{name}.py" for name in ("batches", "heads", "rows")),
         ),
+        protects_data=True,
     ),
     Part(
-        "simulations", "The simulators' tests with all their seeds.", f"{IN_FULL} {PYTEST_PARALLEL} tests/sim {without(MEMBERSHIP, QUIET)}"
+        "simulations",
+        "The simulators' tests with all their seeds.",
+        f"{IN_FULL} {PYTEST_PARALLEL} tests/sim {without(MEMBERSHIP, QUIET)}",
+        protects_data=True,
     ),
     Part(
-        "quiet", "Thousands of single faults in a quiet cluster, after which a due job must start.", f"{IN_FULL} {PYTEST_PARALLEL} {QUIET}"
+        "quiet",
+        "Thousands of single faults in a quiet cluster, after which a due job must start.",
+        f"{IN_FULL} {PYTEST_PARALLEL} {QUIET}",
+        protects_data=True,
     ),
-    Part("membership", "New seeds of the membership simulation.", f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}", inputs=CODE),
-    Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", inputs=CODE),
+    Part(
+        "membership",
+        "New seeds of the membership simulation.",
+        f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}",
+        inputs=CODE,
+        protects_data=True,
+    ),
+    Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", inputs=CODE, protects_data=True),
     Part(
         "raft-mutants",
         "The same for the Raft core.",
@@ -126,32 +156,40 @@ PARTS = [
             "tests/sim/raft_mutants.py",
             "tests/vectors/raft",
         ),
+        protects_data=True,
     ),
-    Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", inputs=CODE),
+    Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", inputs=CODE, protects_data=True),
     Part(
         "handlers",
         "More generated handlers, and every outcome of an attempt in a process pool.",
         f"{IN_FULL} {PYTEST_PARALLEL} tests/attempts",
     ),
     Part("celery", "The other pools, brokers and sizes of the Celery tests.", f"{SOAK} {CELERY}"),
-    Part("releases", "The recorded data of each format, and upgrades under load.", f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}"),
+    Part(
+        "releases",
+        "The recorded data of each format, and upgrades under load.",
+        f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}",
+        protects_data=True,
+    ),
     Part(
         "faults",
         "Many more kills, hang-ups and broken links.",
         f"E2E_CRASH_ROUNDS=${{ROUNDS:-60}} E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_FLOW_KILLS=20 {IN_FULL} {PYTEST} {FAULTS}",
         alone=True,
+        protects_data=True,
     ),
     Part("clients", "The generated Go and Java clients.", f"{IN_FULL} {PYTEST} {CLIENTS}"),
     Part("callbacks", "Large backlogs of callbacks, and a real Apache.", f"{SOAK} {CALLBACKS}", packages="apache2-bin"),
     Part("oauth", "Callbacks whose OAuth tokens are rejected or revoked.", f"{SOAK} {OAUTH}"),
     Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}"),
-    Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}"),
+    Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}", protects_data=True),
     Part("copies", "Large copies of jobs and exports of schedules.", f"{SOAK} {COPIES}"),
     Part(
         "processes",
         "The remaining long tests of real processes, such as large disks and the cluster demo.",
         f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS, CLOCKS, COPIES)}",
         uses=(TYPESCRIPT_BUILD,),
+        protects_data=True,
     ),
     Part(
         "alone",
@@ -159,8 +197,19 @@ PARTS = [
         f"{IN_FULL} {PYTEST} -m 'soak and alone' tests/e2e",
         alone=True,
     ),
-    Part("drill", "The drill with a new seed, and against a release whose faults it must find.", f"{IN_FULL} {PYTEST} -m soak tests/drill"),
-    Part("zones", "The loss of a zone, which must lose no job.", f"{IN_FULL} {PYTEST} -m soak -k zones {BENCHMARKS}", alone=True),
+    Part(
+        "drill",
+        "The drill with a new seed, and against a release whose faults it must find.",
+        f"{IN_FULL} {PYTEST} -m soak tests/drill",
+        protects_data=True,
+    ),
+    Part(
+        "zones",
+        "The loss of a zone, which must lose no job.",
+        f"{IN_FULL} {PYTEST} -m soak -k zones {BENCHMARKS}",
+        alone=True,
+        protects_data=True,
+    ),
     Part(
         "fuzz-http",
         "Generated and damaged HTTP requests.",
@@ -195,6 +244,7 @@ PARTS = [
         f"{IN_FULL} {MAKE} binary-test",
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
+        inputs=(*STARTING, "conf/executable", "tests/release/check_executable.py", "docs/executable.md"),
     ),
     Part(
         "image",
@@ -202,6 +252,7 @@ PARTS = [
         f"{MAKE} image-test",
         prepare=RELEASE_EXTRA,
         packages="buildah debootstrap",
+        inputs=(*STARTING, "conf/container", "conf/compose", "tests/release/check_image.py"),
     ),
     Part(
         "systemd",
@@ -210,7 +261,14 @@ PARTS = [
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
         packages="mmdebstrap",
-        newest_python=False,  # pip chooses the machines' packages for the Python that runs it, and they have the oldest.
+        newest_python=False,
+        inputs=(
+            *OPERATING,
+            "conf",
+            "wheelsched/commands",
+            "tests/release/check_systemd.py",
+            *SYSTEMD_GUIDES,
+        ),  # pip chooses the machines' packages for the Python that runs it, and they have the oldest.
     ),
     on_pods("pods-clients", "Clients and workloads on real pods.", "tests/pods/check_failover.py tests/pods/check_workloads.py"),
     on_pods("pods-procedures", "The Kubernetes guide's rollout, restore, upgrade and rollback.", "tests/pods/check_procedures.py"),
@@ -225,8 +283,9 @@ PARTS = [
         uses=(APT,),
         prepare=RELEASE_EXTRA,
         newest_python=False,
+        inputs=(*LAPTOP, ".ci/windows-test", ".ci/emulation.sh"),
     ),
-    Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms"),
+    Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms", inputs=LAPTOP),
     Part(
         "arm64",
         "The golden logs and a compiled node on arm64, under QEMU.",
@@ -234,28 +293,54 @@ PARTS = [
         uses=(APT,),
         prepare=RELEASE_EXTRA,
         newest_python=False,
+        inputs=(*ENGINE, "tests/platforms", "tests/unit/engine/test_golden_logs.py", ".ci/arm-test", ".ci/emulation.sh"),
     ),
     Part(
-        "may-stop", "A thousand faulty clusters, in which a node stops once --may-stop agrees.", f"{SIM} may-stop --seeds 1000", inputs=CODE
+        "may-stop",
+        "A thousand faulty clusters, in which a node stops once --may-stop agrees.",
+        f"{SIM} may-stop --seeds 1000",
+        inputs=CODE,
+        protects_data=True,
     ),
     Part(
         "celery-canvas",
         "Celery's own integration tests of chains, groups and chords.",
         ".ci/celery-applications celery t/integration/test_canvas.py",
+        inputs=CELERY_APPLICATIONS,
     ),
     Part(
         "celery-suite",
         "Celery's other integration tests.",
         ".ci/celery-applications celery t/integration --ignore t/integration/test_canvas.py",
+        inputs=CELERY_APPLICATIONS,
     ),
-    Part("wagtail", "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.", ".ci/wagtail"),
+    Part(
+        "wagtail",
+        "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.",
+        ".ci/wagtail",
+        inputs=(
+            *WORKER,
+            "wheelsched/django",
+            "wheelsched/outbox",
+            "tests/release/*wagtail*",
+            "tests/release/check_wagtail.py",
+            ".ci/wagtail",
+        ),
+    ),
     Part(
         "node-frameworks",
         "The examples for Express, Fastify, NestJS, Next.js and Jest, built for production.",
         ".ci/node-frameworks",
         uses=(TYPESCRIPT_BUILD,),
+        inputs=(
+            "sdk/typescript",
+            "docs/node-frameworks.md",
+            "tests/release/node_frameworks",
+            "tests/release/check_node_frameworks.py",
+            ".ci/node-frameworks",
+        ),
     ),
-    Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow"),
+    Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow", inputs=CELERY_APPLICATIONS),
     # These check the benchmarks' scripts, so they run before measuring, in the environment that `make bench` uses.
     Part(
         "load-benchmarks",

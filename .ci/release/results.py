@@ -1,19 +1,12 @@
-"""The record of the release check's results, with one JSON line for each run of a part.
-
-A run appends to a file under `build/`. `make release-record` copies each part's last result into a file that is committed with the
-release, so that a fresh clone knows it too.
-"""
+"""The committed record of the release check, which has one JSON line for each part's last result."""
 
 import json
-from contextlib import suppress
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Final
 
-from release.part import RELEASED_RESULTS, ROOT
+from release.part import OUTPUTS, RESULTS, ROOT, git
 
 FOLDER: Final = ROOT / "build/release-check"
-LOCAL_RESULTS: Final = FOLDER / "results.jsonl"
 PASSED: Final = "passed"
 INTERRUPTED: Final = "was interrupted"
 
@@ -35,8 +28,13 @@ class Result:
 
 
 def last_results() -> dict[str, Result]:
-    results = _read(ROOT / RELEASED_RESULTS) + _read(LOCAL_RESULTS)
-    return {result.part: result for result in sorted(results, key=lambda result: result.ended_at)}
+    results = [Result(**json.loads(line)) for line in (ROOT / RESULTS).read_text().splitlines()]
+    return {result.part: result for result in results}
+
+
+def current_commit() -> str:
+    is_dirty = git("status", "--porcelain", "--untracked-files=no", "--", ".", *OUTPUTS)
+    return git("rev-parse", "--short", "HEAD").strip() + "-dirty" * bool(is_dirty)
 
 
 def reason_to_run(last: Result | None, inputs: dict[str, str]) -> str:
@@ -49,20 +47,13 @@ def reason_to_run(last: Result | None, inputs: dict[str, str]) -> str:
     return f"its {' and '.join(changed)} changed since it {last}" if changed else ""
 
 
-def append(result: Result) -> None:
-    is_torn = LOCAL_RESULTS.exists() and LOCAL_RESULTS.read_bytes()[-1:] not in (b"", b"\n")
-    with LOCAL_RESULTS.open("a") as file:
-        file.write("\n" * is_torn + result.to_line())
+def store(result: Result, names: list[str]) -> None:
+    """Replace a part's result in one step, and drop the results of parts that are no longer among `names`."""
+    last, unfinished = last_results() | {result.part: result}, FOLDER / "results.new"
+    unfinished.write_text("".join(last[name].to_line() for name in names if name in last))
+    unfinished.replace(ROOT / RESULTS)
 
 
-def save_for_release(names: list[str]) -> None:
-    last = last_results()
-    (ROOT / RELEASED_RESULTS).write_text("".join(last[name].to_line() for name in names if name in last))
-
-
-def _read(path: Path) -> list[Result]:
-    results = []
-    for line in path.read_text(errors="replace").splitlines() if path.exists() else []:
-        with suppress(ValueError, TypeError):  # A crash or a full disk may have cut the line short.
-            results.append(Result(**json.loads(line)))
-    return results
+def commit(result: Result) -> None:
+    """Commit the record, and no other change."""
+    git("commit", "--quiet", "--allow-empty", "--message", f"release check: {result.part} {result.outcome}", "--only", "--", RESULTS)

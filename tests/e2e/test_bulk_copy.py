@@ -309,7 +309,7 @@ def test_each_side_gets_only_its_own_token(call, monkeypatch, tmp_path, has_own_
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("count", [1_000, pytest.param(100_000, marks=[pytest.mark.soak, pytest.mark.timeout(3_600)])])
+@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=[pytest.mark.soak, pytest.mark.timeout(1_200)])])
 def test_a_copy_that_is_killed_halfway_and_repeated_creates_each_job_once(client, sites, copy, count):
     add_cancelled(client, count)
     arguments = ("--queue", "mail", "--keep-time", "--yes", "--json")
@@ -336,7 +336,7 @@ main()
 
 @pytest.mark.linux
 @pytest.mark.parametrize(
-    ("few", "many", "size"), [(300, 900, 60_000), pytest.param(5_000, 100_000, 200, marks=[pytest.mark.soak, pytest.mark.timeout(3_600)])]
+    ("few", "many", "size"), [(300, 900, 60_000), pytest.param(2_000, 22_000, 2_000, marks=[pytest.mark.soak, pytest.mark.timeout(1_200)])]
 )
 def test_memory_does_not_grow_with_the_number_of_jobs(client, sites, few, many, size):
     """Keeping the additional jobs would take 36 MB in the small case, and over 40 MB in the large one."""

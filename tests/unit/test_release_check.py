@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FILES = {
     ".gitignore": "build/\n__pycache__/\n",
     "requirements.lock": "library==1\n",
+    ".ci/release/results.jsonl": "",
     "src/a.py": "",
     "other/b.py": "",
     "tests/__init__.py": "",
@@ -53,8 +54,7 @@ class Checkout:
         self.write(".ci/release/parts.py", f"from release.part import Part\nPARTS = [{', '.join(entries)}]\n")
 
     def git(self, *arguments):
-        command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", *arguments]
-        return subprocess.check_output(command, cwd=self.root, env=self.environment, text=True).strip()
+        return subprocess.check_output(["git", *arguments], cwd=self.root, env=self.environment, text=True).strip()
 
     def commit(self):
         self.git("add", "-A")
@@ -84,8 +84,8 @@ class Checkout:
     def wait_for(self, *events):
         wait_until(lambda: set(events) <= set(self.events()), timeout_s=60)
 
-    def results(self, name="build/release-check/results.jsonl"):
-        return [json.loads(line) for line in (self.root / name).read_text().splitlines()]
+    def results(self):
+        return [json.loads(line) for line in (self.root / ".ci/release/results.jsonl").read_text().splitlines()]
 
 
 @pytest.fixture
@@ -97,6 +97,8 @@ def checkout(tmp_path):
         made.write(name, text)
     made.declare(a={"inputs": A_INPUTS}, b={"inputs": ("other",)})
     made.git("init", "-q")
+    made.git("config", "user.name", "test")
+    made.git("config", "user.email", "test@example.org")
     made.commit()
     yield made
     made.write("build/go", "")  # This ends any part that a failed test has left waiting.
@@ -109,7 +111,7 @@ def test_a_pass_is_recorded_and_skipped_until_the_run_is_forced(checkout):
     assert checkout.run() == []
     assert f"a: skipped, because none of its inputs changed since it passed at {commit} on " in checkout.output
     assert checkout.run("--force", "b") == ["b"]
-    assert len(checkout.results()) == 3
+    assert [(each["part"], each["commit"]) for each in checkout.results()] == [("a", commit), ("b", commit)]
 
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
@@ -192,28 +194,38 @@ def test_a_pass_does_not_count_if_an_input_changed_while_the_part_ran(checkout):
     assert checkout.run() == ["a"]
 
 
-def test_a_torn_line_in_the_record_loses_only_that_result(checkout):
-    checkout.run("--at-once", "1")
-    record = checkout.root / "build/release-check/results.jsonl"
-    record.write_text(record.read_text()[:-20])
-    assert checkout.run() == ["b"]
-    assert checkout.run() == []
-
-
-def test_a_fresh_clone_skips_only_what_passed_for_the_last_release(checkout, tmp_path):
-    checkout.declare(a={}, b={"inputs": ("other",)}, failing={"command": "false"}, unmeasured={})
+def test_results_are_committed_as_they_arrive_so_a_fresh_clone_resumes_a_killed_run(checkout, tmp_path):
+    checkout.declare(a={"inputs": A_INPUTS}, failing={"command": "false"}, b={"command": f"echo waiting >>build/events; {WAIT}"})
     checkout.commit()
-    checkout.run("a", "b", "failing", exit_code=1)
-    assert checkout.git("status", "--porcelain") == ""
-    checkout.run("--save")
-    checkout.commit()
+    checkout.write("other/b.py", "edited")
+    checkout.git("add", "other")
+    process = checkout.start("--commit", "--at-once", "1")
+    checkout.wait_for("waiting")
+    process.kill()
+    checkout.finish(process, -signal.SIGKILL)
+    assert checkout.git("status", "--porcelain") == "M  other/b.py"
+    assert all(each["commit"].endswith("-dirty") for each in checkout.results())
     checkout.git("clone", "-q", ".", tmp_path / "clone")
     clone = Checkout(tmp_path / "clone")
-    assert clone.run(exit_code=1) == ["failing", "unmeasured"]
-    clone.write("src/a.py", "edited")
-    assert clone.run("a", "b") == ["a"]
-    clone.run("--save")
-    assert clone.results(".ci/release/results.jsonl")[1] in checkout.results()
+    clone.write("build/go", "")
+    assert clone.run(exit_code=1) == ["b", "failing"]
+
+
+def test_the_verification_fails_until_every_part_has_passed_on_the_current_tree(checkout):
+    checkout.declare(a={}, b={"inputs": ("other",)}, optional={"by_default": False})
+    checkout.run("a")
+    assert checkout.run("--verify", exit_code=1) == [] and "these parts remain: b\n" in checkout.output
+    checkout.run("b")
+    checkout.write("CHANGELOG.md", "dated")
+    checkout.run("--verify")
+    checkout.write("src/a.py", "edited")
+    assert checkout.run("--verify", exit_code=1) == [] and "these parts remain: a\n" in checkout.output
+
+
+def test_the_parts_that_protect_data_start_first_even_if_they_run_alone(checkout):
+    checkout.declare(other={"uses": ("x",)}, alone={"alone": True, "protects_data": True}, data={"protects_data": True})
+    checkout.run()
+    assert checkout.events() == ["+data", "-data", "+alone", "-alone", "+other", "-other"]
 
 
 def test_parts_run_at_once_up_to_the_limit(checkout):
