@@ -58,7 +58,7 @@ def _retention_table() -> str:
     rows = [
         ["A finished job", f"{_period(limits.RETENTION_MS_DEFAULT)}, or its queue's `retention_s`, unless it has its own"],
         ["A dead letter", f"At least {_period(limits.DEAD_RETENTION_MS)}, unless it is redriven or discarded, or has `dead_retention_s`"],
-        ["A job with its own retention", f"That long, but at least {_period(limits.JOB_RETENTION_MS_MIN)}"],
+        ["A job with its own retention", f"That long, but at least {limits.JOB_RETENTION_MS_MIN // 1000} seconds"],
         ["A job with your own idempotency key, and that key", f"At least {_period(limits.KEEP_KEYED_MS)}"],
         ["A job whose idempotency key the SDK generated", f"At least {_period(limits.KEEP_RETRY_KEYED_MS)} from its creation"],
         ["An uploaded blob that no job uses", f"It can be attached to a job for {_period(blobs.NAMED_WITHIN_MS)}."],

@@ -229,4 +229,6 @@ def _options_of(job: Job) -> dict[str, Any]:
         "priority": job.priority,
         "retry": retry,
         "timeout_s": job.timeout_s,
+        "retention_s": job.retention_s,
+        "dead_retention_s": job.dead_retention_s,
     }

@@ -26,7 +26,19 @@ _NOT_REPRODUCIBLE: Final = {
     "schedule": "a schedule's run; use `schedules run`",
     "checkpoint": "partly done, and a copy would repeat the work before its checkpoint",
 }
-_KEPT: Final = ("queue", "timing", "priority", "target", "payload", "retry", "timeout_s", "labels", "job_key")
+_KEPT: Final = (
+    "queue",
+    "timing",
+    "priority",
+    "target",
+    "payload",
+    "retry",
+    "timeout_s",
+    "retention_s",
+    "dead_retention_s",
+    "labels",
+    "job_key",
+)
 _decode_members: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 

@@ -290,31 +290,41 @@ def search(session: CommandContext, text: str, queue: str | None) -> None:
         session.output.say("older jobs may have this key too" + ("" if queue else "; use --queue to search further back"))
 
 
-def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
+def _is_bulk(job_ids: tuple[str, ...], options: dict[str, Any]) -> bool:
+    has_options = any(value not in (None, (), {}) for name, value in options.items() if name not in ("yes", "finished", "dry_run"))
+    return not job_ids or has_options or bool(options["dry_run"])
+
+
+def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any], **conditions: bool) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
-    has_options = any(value not in (None, (), {}) for name, value in options.items() if name not in ("yes", "finished", "dry_run"))
-    if not job_ids or has_options or options["dry_run"]:
+    if _is_bulk(job_ids, options):
         return change_many(session, verb, job_ids, **_with_full_parent(session, options))
     if len(job_ids) > 1:
         job_ids = tuple(session.remote.in_key_order(verb, job_ids))
-    act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
+    act = partial(getattr(session.client.jobs, verb), **({"finished": True} if options.get("finished") else conditions))
     return each(session, job_ids, act, describe=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 
 
 @jobs.command()
 @choice_options
+@click.option("--if-not-started", is_flag=True, help="Fail for a job that has started, and leave it alone. This needs job ids.")
 @remote_options
-def cancel(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
+def cancel(session: CommandContext, job_ids: tuple[str, ...], if_not_started: bool, **options: Any) -> int:
     """Cancel jobs, asking running ones to stop.
 
     \b
     Example:
       wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4 --if-not-started
       wheelsched jobs cancel --queue mail --label campaign=autumn --dry-run
       wheelsched jobs cancel --queue reminders --job-key invoice-7 --yes
     """
-    return _change(session, "cancel", job_ids, options)
+    if not if_not_started:
+        return _change(session, "cancel", job_ids, options)
+    if _is_bulk(job_ids, options):
+        raise click.UsageError("--if-not-started takes job ids, without filters or --dry-run; for waiting jobs in bulk, use --status")
+    return _change(session, "cancel", job_ids, options, if_not_started=True)
 
 
 @jobs.command()
@@ -371,7 +381,7 @@ def discard(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -
 @click.option("--unset", type=click.Choice(["labels"]), help="Remove the job's labels, except its task and any --label.")
 @remote_options
 def set_(session: CommandContext, job_id: str, if_version: int | None, unset: str | None, **options: Any) -> None:
-    """Change the given fields of a SCHEDULED job.
+    """Change the given fields of a job that has not started.
 
     \b
     Example:

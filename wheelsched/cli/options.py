@@ -188,6 +188,8 @@ def work_options(command: F) -> F:
             click.option("--backoff", "initial_backoff_s", type=DURATION, help="The longest wait before the first retry. It then doubles."),
             click.option("--max-backoff", "max_backoff_s", type=DURATION, help="The longest wait before any retry."),
             click.option("--timeout", "timeout_s", type=DURATION, help="How long one attempt may run."),
+            click.option("--retention", "retention_s", type=DURATION, help="Keep the finished job this long, unless it is DEAD."),
+            click.option("--dead-retention", "dead_retention_s", type=DURATION, help="Keep the job this long as a dead letter."),
             click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Add a label; may be repeated."),
         )
     ):

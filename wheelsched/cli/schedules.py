@@ -43,6 +43,8 @@ UNSETTABLE: Final = (
     "shadow",
     "window_s",
     "start_deadline_s",
+    "retention_s",
+    "dead_retention_s",
     "tasks",
     "labels",
     *UNSETTABLE_TARGET_FIELDS,

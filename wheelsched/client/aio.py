@@ -527,16 +527,24 @@ class AsyncClient:
         return await self._attempts_batch("heartbeat", "heartbeats", items, _Beaten)
 
     async def set_defaults(
-        self, token: str, *, retry: RetryPolicy | Mapping[str, Any] | None = None, timeout_s: Seconds | None = None
+        self,
+        token: str,
+        *,
+        retry: RetryPolicy | Mapping[str, Any] | None = None,
+        timeout_s: Seconds | None = None,
+        retention_s: Seconds | None = None,
+        dead_retention_s: Seconds | None = None,
     ) -> RunningAttempt:
-        """Give a claimed job its function's options, each if it is in the job's `defaulted`. Raises `StaleLease` if the lease is lost.
+        """Give a claimed job its function's options, each unless the job has its own. Raises `StaleLease` if the lease is lost.
 
         Args:
             token: The `lease_token` of the claimed job.
             retry: The function's retry policy.
             timeout_s: The function's time limit, which counts from the claim.
+            retention_s: How long the function's jobs are kept after they have succeeded, or were cancelled.
+            dead_retention_s: How long they are kept as dead letters.
         """
-        body = encode_object(work_of(given(retry=retry, timeout_s=timeout_s)))
+        body = encode_object(work_of(given(retry=retry, timeout_s=timeout_s, retention_s=retention_s, dead_retention_s=dead_retention_s)))
         return await self._calls.ask("POST", _attempt_path(token) + ":defaults", RunningAttempt, body=body)
 
     async def acknowledge(self, token: str) -> RunningAttempt:

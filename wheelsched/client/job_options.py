@@ -45,6 +45,8 @@ class WorkOptions(TypedDict, total=False):
         retry: A `RetryPolicy`, or a mapping with the same fields.
         timeout_s: The time limit for one attempt. The default is 3,600, or 30 for a callback.
         start_deadline_s: The job becomes SKIPPED if its first attempt has not started this long after it was due.
+        retention_s: How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention.
+        dead_retention_s: How long it is kept as a dead letter. The default is 90 days.
         labels: Up to 16 pairs of strings to search by.
     """
 
@@ -56,6 +58,8 @@ class WorkOptions(TypedDict, total=False):
     retry: RetryPolicy | Mapping[str, Any] | None
     timeout_s: Seconds | None
     start_deadline_s: Seconds | None
+    retention_s: Seconds | None
+    dead_retention_s: Seconds | None
     labels: Mapping[str, str] | None
 
 
@@ -100,6 +104,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     retry: RetryPolicy | Mapping[str, Any] | None = None
     timeout_s: Seconds | None = None
     start_deadline_s: Seconds | None = None
+    retention_s: Seconds | None = None
+    dead_retention_s: Seconds | None = None
     labels: Mapping[str, str] | None = None
 
 

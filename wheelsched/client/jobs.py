@@ -59,7 +59,7 @@ class JobFailed(WheelschedError):
 
 
 class JobChanges(TypedDict, total=False):
-    """The fields that can be changed while a job is SCHEDULED. For `window_s`, `priority` and `labels`, None restores the default.
+    """The fields that can be changed until a job starts. For `window_s`, `priority` and `labels`, None restores the default.
 
     Attributes:
         payload: The new payload.
@@ -70,6 +70,8 @@ class JobChanges(TypedDict, total=False):
         priority: `critical`, `default` or `bulk`.
         retry: The retry settings to change. Those that you omit are kept.
         timeout_s: The time limit for one attempt.
+        retention_s: How long the job is kept after it has succeeded, or was cancelled or skipped.
+        dead_retention_s: How long it is kept as a dead letter.
         labels: Replaces the labels. Unless you give them, `task` and those that start with `wheelsched.` or `django.` are kept.
     """
 
@@ -81,6 +83,8 @@ class JobChanges(TypedDict, total=False):
     priority: PriorityName | None
     retry: RetryPolicy | Mapping[str, Any]
     timeout_s: Seconds
+    retention_s: Seconds
+    dead_retention_s: Seconds
     labels: Mapping[str, str] | None
 
 
@@ -370,7 +374,7 @@ class Jobs:
         return current
 
     async def set(self, job_id: str, *, if_version: int | None = None, **changes: Unpack[JobChanges]) -> Job:
-        """Change a SCHEDULED job. Fields that you omit are kept. Raises `JobNotScheduled` if the job has any other status.
+        """Change a job, whether it is due or not. Fields that you omit are kept. Raises `JobNotScheduled` if it has started or finished.
 
         Args:
             job_id: The job's id.
@@ -386,9 +390,14 @@ class Jobs:
         job = await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version))
         return as_sent(job, changes.get("payload"))
 
-    async def cancel(self, job_id: str) -> Job:
-        """Cancel the job `job_id`. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. Raises `JobFinished` if it has finished."""
-        return await self._calls.ask("DELETE", _path(job_id), Job)
+    async def cancel(self, job_id: str, *, if_not_started: bool = False) -> Job:
+        """Cancel a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. Raises `JobFinished` if it has finished.
+
+        Args:
+            job_id: The job's id.
+            if_not_started: Raise `JobStarted` and change nothing if the job has ever started. If the call returns, the job never runs.
+        """
+        return await self._calls.ask("DELETE", _path(job_id), Job, query=[("if_not_started", "true")] if if_not_started else [])
 
     async def cancel_by_key(self, queue: str, job_key: str) -> int:
         """Cancel the unfinished jobs that have a key, and return how many there were. This needs only the `produce` scope.

@@ -82,6 +82,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     Attributes:
         run_at: The due time that was requested.
         fire_at: When the job actually becomes due, after applying any window or jitter.
+        retention_s: The job's own retention, or None if its queue's applies. The same goes for `dead_retention_s`.
         version: Increases with every change. Pass it to `jobs.set` as `if_version`.
         attempt: The number of the current or last attempt, or 0 before the first.
         idempotency_key: The key that the job's handler or callback gets, or None until its first claim.
@@ -113,6 +114,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     retry: Mapping[str, Any] = {}
     timeout_s: float | None = None
     start_deadline_s: float | None = None
+    retention_s: float | None = None
+    dead_retention_s: float | None = None
     labels: Mapping[str, str] = {}
     version: int = 1
     attempt: int = 0
@@ -383,6 +386,8 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     attempt_base: int = 0
     defaulted: tuple[str, ...] | None = None
     time_zone: str | None = None
+    retention_s: float | None = None
+    dead_retention_s: float | None = None
 
     @property
     def checkpoint(self) -> Any:
@@ -500,6 +505,8 @@ class Schedule(_Record, frozen=True, kw_only=True):
     retry: Mapping[str, Any] = {}
     timeout_s: float | None = None
     start_deadline_s: float | None = None
+    retention_s: float | None = None
+    dead_retention_s: float | None = None
     labels: Mapping[str, str] = {}
     next_runs: tuple[datetime, ...] = ()
     next_runs_local: tuple[str, ...] = ()

@@ -28,6 +28,8 @@ _MANUAL_SETTINGS: Final = (
     "skip_dates",
     "window_s",
     "start_deadline_s",
+    "retention_s",
+    "dead_retention_s",
 )
 _LOCK_PROGRAM: Final = re.compile(r"(?<![\w.-])(flock|lockf|run-one|setlock)\s")
 

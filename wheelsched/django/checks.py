@@ -18,6 +18,8 @@ from wheelsched.core.schemas.base import check_name
 from wheelsched.django.conf import get_outbox_databases
 from wheelsched.outbox.rows import build_row
 
+# The backend's options that it passes to each job.
+JOB_OPTIONS: Final = ("retry", "timeout_s", "retention_s", "dead_retention_s")
 _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
 
 
@@ -54,7 +56,7 @@ def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
             if key not in _KEYS:
                 yield "W005", f"{name} ignores the key {key!r}; it takes {', '.join(_KEYS)}, and options such as outbox belong in OPTIONS"
     try:
-        job = NewJob("default", retry=backend.options.get("retry"), timeout_s=backend.options.get("timeout_s"))
+        job = NewJob("default", **{name: backend.options.get(name) for name in JOB_OPTIONS})
         build_row(job, datetime.now(UTC))  # applies the node's rules without a node
     except (TypeError, ValueError) as error:
         yield "W006", f"{name} has invalid OPTIONS: {error}"

@@ -225,8 +225,8 @@ class App(LoadableApp):
         option, a handler that cannot be called with a job, a payload type that cannot be decoded, or a second handler with the same name.
 
         Job options such as `priority` apply only to jobs created through the task or its schedule, not to those from
-        `client.jobs.create`. But `timeout_s` and `retry` also limit any job that has none of its own. On a timeout, a coroutine
-        is cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
+        `client.jobs.create`. But `timeout_s`, `retry` and the retentions also apply to any job that has none of its own. On a timeout, a
+        coroutine is cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
 
         Schedule options such as `cron` or `every_s` make the task periodic. A schedule named `QUEUE`, or `QUEUE.NAME`, is stored when the
         worker starts.

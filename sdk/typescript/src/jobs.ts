@@ -261,15 +261,24 @@ export class Jobs<Payloads = AnyPayloads> {
     return current;
   }
 
-  /** Changes a SCHEDULED job. With `ifVersion`, throws `VersionMismatchError` unless the job still has that version. */
+  /**
+   * Changes a job, whether it is due or not. Throws `JobNotScheduledError` if it has started or finished.
+   *
+   * With `ifVersion`, throws `VersionMismatchError` unless the job still has that version.
+   */
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
     return this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
   }
 
-  /** Cancels a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. */
-  async cancel(job: JobRef): Promise<Job> {
-    return this.#transport.json("DELETE", pathOf(job));
+  /**
+   * Cancels a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running.
+   *
+   * With `ifNotStarted`, throws `JobStartedError` and changes nothing if the job has ever started. If the call succeeds, the job never runs.
+   */
+  async cancel(job: JobRef, options: { ifNotStarted?: boolean | undefined } = {}): Promise<Job> {
+    // The node rejects an unknown option, so a misspelt one cancels nothing.
+    return this.#transport.json("DELETE", pathOf(job), { query: options });
   }
 
   /** Cancels the unfinished jobs that have a key, and returns how many there were. */

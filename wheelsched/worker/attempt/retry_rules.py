@@ -66,10 +66,15 @@ class RetryRules:
         return claimed.max_attempts in self.default_attempts and claimed.max_attempts != attempts_of(self.policy)
 
 
-def missing_options(claimed: ClaimedJob, policy: Mapping[str, Any], timeout_s: float | None) -> dict[str, Any]:
+def missing_options(
+    claimed: ClaimedJob, policy: Mapping[str, Any], timeout_s: float | None, retentions: Mapping[str, float]
+) -> dict[str, Any]:
     """Return those of a task's options that a job lacks, as the arguments of `set_defaults`."""
     declared = {"retry": policy, "timeout_s": timeout_s}
-    return {name: declared[name] for name in claimed.defaulted or () if declared.get(name)}
+    if claimed.defaulted is None:
+        return {}  # the job or the cluster is older than format 8
+    missing = {name: declared[name] for name in claimed.defaulted if declared.get(name)}
+    return missing | {name: value for name, value in retentions.items() if getattr(claimed, name) is None}
 
 
 def with_options(claimed: ClaimedJob, options: Mapping[str, Any]) -> ClaimedJob:
@@ -78,5 +83,7 @@ def with_options(claimed: ClaimedJob, options: Mapping[str, Any]) -> ClaimedJob:
         claimed,
         timeout_s=options.get("timeout_s", claimed.timeout_s),
         max_attempts=attempts_of(options["retry"]) if "retry" in options else claimed.max_attempts,
+        retention_s=options.get("retention_s", claimed.retention_s),
+        dead_retention_s=options.get("dead_retention_s", claimed.dead_retention_s),
         defaulted=tuple(name for name in claimed.defaulted or () if name not in options),
     )

@@ -41,7 +41,7 @@ from wheelsched.worker.tasks.stray_jobs import (
     title_of,
 )
 from wheelsched.worker.tasks.task_fan_out import TaskFanOut
-from wheelsched.worker.tasks.task_options import check_names
+from wheelsched.worker.tasks.task_options import RETENTIONS, check_names
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -147,6 +147,7 @@ class Task(Generic[R, P]):
         self.reserved_slots = reserved_slots
         self.ignore_result = ignore_result
         self.options = dict(options or {})
+        self._retentions = {name: value for name in RETENTIONS if (value := self.options.get(name)) is not None}
         self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
         self._time_zone = None if schedule is None else schedule.time_zone
@@ -282,8 +283,8 @@ class Task(Generic[R, P]):
         return prepared(new, self)
 
     def _missing_options(self, claimed: ClaimedJob) -> dict[str, Any]:
-        """Return those of the task's `retry` and `timeout_s` that a job lacks."""
-        return missing_options(claimed, self._retry.policy, self.timeout_s)
+        """Return those of the task's retry policy, timeout and retentions that a job lacks."""
+        return missing_options(claimed, self._retry.policy, self.timeout_s, self._retentions)
 
     def _labelled(self, new: NewJob) -> NewJob:
         """Return the job with the labels that the worker needs."""

@@ -10,8 +10,9 @@ from wheelsched.client import RetryPolicy
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.job_options import work_of
 from wheelsched.client.schedules import ScheduleOptions
-from wheelsched.core.limits import ATTEMPTS_MAX, BACKOFF_S_MAX, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from wheelsched.core.limits import ATTEMPTS_MAX, BACKOFF_S_MAX, RETENTION_S_MAX, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 
+RETENTIONS: Final = ("retention_s", "dead_retention_s")
 _CHOICES: Final = {
     name: get_args(member)
     for name, hint in get_type_hints(ScheduleOptions).items()
@@ -26,10 +27,12 @@ _REPLACEMENTS: Final = {
     "countdown": "delay_s",
     "eta": "run_at",
     "expires": "start_deadline_s",
+    "failure_ttl": "dead_retention_s",
     "max_retries": "retry=RetryPolicy(max_attempts=...)",
     **{name: f"retry=RetryPolicy({name}=...)" for name in RetryPolicy.__struct_fields__},
     "queue_name": "the decorator's first argument",
     "rate_limit": "the queue's setting rate_per_s",
+    "result_ttl": "retention_s",
     "retries": "retry=RetryPolicy(max_attempts=...), which also counts the first attempt",
     "retry_delay": "raise Retry(after_s=...), or retry=RetryPolicy(initial_backoff_s=...) for a random wait that grows",
     "soft_time_limit": "soft_timeout_s",
@@ -74,6 +77,8 @@ def checked_soft_timeout(task: str, soft_timeout_s: Seconds | None, timeout_s: f
 def _check_value(task: str, name: str, value: Any) -> None:
     if name.endswith("_s") and (isinstance(value, bool) or not isinstance(value, int | float)):
         raise TypeError(f"task {task!r}: {name} must be a number of seconds or a timedelta, not {type(value).__name__}")
+    if name in RETENTIONS and not 0 <= value <= RETENTION_S_MAX:
+        raise ValueError(f"task {task!r}: {name} must be from 0 to {RETENTION_S_MAX} seconds, not {value!r}")
     if name in _CHOICES and value not in _CHOICES[name]:
         raise ValueError(f"task {task!r}: unknown {name} {value!r}; expected one of {', '.join(_CHOICES[name])}")
     if name == "labels" and not (isinstance(value, Mapping) and all(isinstance(text, str) for pair in value.items() for text in pair)):

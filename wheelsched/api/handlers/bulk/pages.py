@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -83,11 +84,13 @@ class FilterPages:
                     following = _including(following, job)
             jobs = [job for job in jobs if job.turn <= position.current.turn]
         outdated = await changer.apply(jobs, self._condition)
-        for _ in range(_TRIES_MAX):
+        for tries_left in reversed(range(_TRIES_MAX)):
             if not outdated or changer.failure is not None:
                 break
             again, _ = await self._select(position, limit)
-            outdated = await changer.apply([job for job in again if job.job_id in outdated], self._condition)
+            outdated = await changer.apply(
+                [job for job in again if job.job_id in outdated], partial(self._condition, is_last=not tries_left)
+            )
         changer.refused += Counter({VersionMismatch.code: len(outdated)})
         if after is not None:
             return replace(position, after=after, following=following)
@@ -103,13 +106,17 @@ class FilterPages:
         from_ms, to_ms = max(wanted.from_ms, current.from_ms), min(wanted.to_ms, current.to_ms)
         return dataclasses.replace(wanted, descending=position.is_descending, from_ms=from_ms, to_ms=to_ms)
 
-    def _condition(self, job: Candidate) -> Condition:
+    def _condition(self, job: Candidate, *, is_last: bool = False) -> Condition:
         """Return what shows that a job still matches the filter.
 
         That is its version, except for a job that is to be cancelled after it has become due. Workers may change such a job's version
-        faster than it can be selected again. Only its status and its error can change, because only a SCHEDULED job can be updated.
+        faster than it can be selected again. Once it has started, only its status and its error can change. Until then it can be
+        updated, so a QUEUED job needs its version if the filter reads its labels or payload. The last try goes without, because a job
+        that changes so often is being retried.
         """
-        if self._action is not CANCEL or job.status is Status.SCHEDULED or self._wanted.error or self._wanted.error_group:
+        wanted = self._wanted
+        may_be_updated = job.status is Status.QUEUED and bool(wanted.labels or wanted.payload) and not is_last
+        if self._action is not CANCEL or job.status is Status.SCHEDULED or may_be_updated or wanted.error or wanted.error_group:
             return Condition(self._wanted_bits, job.version)
         return Condition(self._wanted_bits)
 
