@@ -118,9 +118,10 @@ async def test_a_job_is_rescheduled_unless_somebody_else_has_changed_it(node: Te
     await user.sees("Rescheduled for 12:01:00.", "changed")
     assert (await node.client.jobs.get(job.job_id)).fire_at == node.now + timedelta(hours=3, seconds=-5)
     await user.press("Reschedule…")
+    await expect(page.get_by_label("Run at")).to_have_value("2027-03-24T12:01")
     await node.client.jobs.set(job.job_id, delay_s=60)
     await user.write("Run at", "2027-03-24T15:00", enter=True)
-    await user.sees("Version mismatch")
+    await user.sees("Somebody else has changed this to “2027-03-24T09:02”")
 
 
 async def test_a_payload_is_indented_without_changing_a_number_or_a_string(node: TestNode, page: Page) -> None:

@@ -142,7 +142,7 @@ async def test_a_cancellation_takes_what_it_showed_and_counts_it_after_a_lost_re
 
     await page.route("**/jobs:cancel", lose_response, times=1)
     await user.press("Cancel 6 jobs")
-    await user.sees("Cancelled: at least 0 of 6. The outcome of the last request is unknown")
+    await user.sees("Cancelled: at least 0 of 6.", "The outcome is unknown")
     await user.press("Continue")
     await user.sees("Cancelled: 4 of 6. Done.", "Asked to stop: 2.", "With them: 25 children and tasks.")
     assert (await client.jobs.get(later.job_id)).status == "QUEUED"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from pathlib import Path
@@ -127,7 +128,7 @@ async def test_a_job_is_enqueued_once_and_with_its_payload_as_typed(node: TestNo
     await user.press("Enqueue a job…")
     await fill(page, Task="welcome", Payload="{to: ada}", Run_after="1h30m")
     await user.press("Enqueue")
-    await user.sees("The payload is not valid JSON")
+    await user.sees("This is not valid JSON")
     assert await axe_faults(page) == []
     await fill(page, Payload='{"task": "goodbye", "args": []}')
     await user.press("Enqueue")
@@ -194,7 +195,7 @@ async def test_a_schedule_is_created_by_keyboard_with_a_preview_and_then_deleted
     await user.press("New schedule…")
     await user.write("Name", "digest")
     await user.write("Cron expression", "30 25 * * *")
-    await expect(page.get_by_role("dialog").get_by_role("status")).to_contain_text("25")
+    await expect(page.get_by_label("Cron expression")).to_have_accessible_description(re.compile("25"))
     await user.write("Cron expression", "30 7 * * MON-FRI")
     await user.write("Task", "send_digest")
     await user.sees("Next runs, in Europe/Berlin: Thu 25 Mar 07:30:00")
@@ -235,9 +236,9 @@ async def test_editing_a_schedule_changes_only_what_was_edited(node: TestNode, p
 
     await user.press("Edit…")
     await fill(page, Task="c")
-    await node.client.schedules.put("nightly", "q", cron="0 4 * * *")
+    await node.client.schedules.put("nightly", "q", cron="0 4 * * *", labels={"task": "d"})
     await user.press("Save schedule")
-    await user.sees("Version mismatch")
+    await user.sees("Somebody else has changed this to “d”")
 
 
 async def test_a_queue_takes_durations_with_units_in_its_settings_and_its_pause(node: TestNode, page: Page) -> None:

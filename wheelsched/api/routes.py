@@ -436,6 +436,11 @@ _KEY: Final = RouteParameter(
     "Repeating a request with the same key and body returns the original result. "
     f"A key that starts with `{limits.RETRY_KEY_PREFIX}` keeps its job for 14 minutes at least, instead of 24 hours.",
 )
+_CLEAR_KEY: Final = RouteParameter(
+    "Idempotency-Key",
+    {"type": "string", "pattern": KEY_PATTERN},
+    "Repeating a request with the same key and body reruns nothing, unless another request has changed the flow in between.",
+)
 _CHECKPOINT_NUMBER: Final = RouteParameter(
     CHECKPOINT_NUMBER_HEADER,
     {"type": "integer", "minimum": 1, "maximum": limits.CHECKPOINT_NUMBER_MAX},
@@ -560,6 +565,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs/{job_id}:clear", scope=_OPERATE, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.clear, tag="jobs", operation_id="jobs_clear", summary="Rerun tasks of a flow.",
           body=FlowClear, body_optional=True, responses={200: Job}, errors=(404, 409, 413, 415), group=_of_job,
+          headers=(_CLEAR_KEY,),
           description="Reruns the listed `tasks`, and with `following` also those downstream of them. Without `tasks`, it reruns every "
                       "task that finished without succeeding. An unfinished task gets 409 `task-running`."),
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, check_queue_scope=token_queue_scope.check_job_at_leader,

@@ -36,6 +36,14 @@ def header_key(request: Request) -> str:
     return checked_header_key(request.headers.get("Idempotency-Key"))
 
 
+def keyed_dedup_id(request: Request) -> int:
+    """Return a `dedup_id` that is the same for all requests with this `Idempotency-Key` and body, or 0 if there is no key."""
+    if not (key := header_key(request)):
+        return 0
+    digest = hashlib.blake2b(key.encode() + b"\0" + request.body, digest_size=8, person=b"ws-dedup-id").digest()
+    return int.from_bytes(digest) >> 1 or 1
+
+
 def checked_header_key(key: str | None) -> str:
     """Validate the value of an `Idempotency-Key` header and return it, or an empty string for None."""
     if key is None:

@@ -12,6 +12,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, preconditions, redaction, responses
+from wheelsched.api.codec.idempotency import keyed_dedup_id
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of, with_max_backoff
 from wheelsched.api.codec.query_params import choice_in
@@ -311,8 +312,14 @@ async def clear(node: Node, request: Request) -> Response:
     for index, name in enumerate(model.tasks or ()):
         if name not in decode_graph(graph).index_by_name:
             raise invalid(f"/tasks/{index}", f"{request.name} has no task {strict_json.shown(name)}; fetch the job to see its tasks")
-    command = ClearTasks(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.dedup_id)
-    return await _changed(node, request, job_id, await node.propose(command))
+    keyed_id = keyed_dedup_id(request)
+    dedup_id = keyed_id or request.dedup_id
+    command = ClearTasks(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, dedup_id)
+    reply = await node.propose(command)
+    response = await _changed(node, request, job_id, reply)
+    if keyed_id and reply.replayed and reply.state is not None and reply.state.change == keyed_id:
+        response.headers = (*response.headers, b"Idempotent-Replayed: true\r\n")
+    return response
 
 
 async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) -> Response:

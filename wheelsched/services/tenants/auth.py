@@ -45,6 +45,7 @@ _ALL: Final = sum(Scope)
 _AUTHORIZATION: Final = istr("Authorization")
 _TENANT: Final = istr("Wheelsched-Tenant")
 _USER: Final = istr("Wheelsched-User")
+_CALLER: Final = istr("Wheelsched-Caller")
 # The longest e-mail address.
 USER_LENGTH_MAX: Final = 254
 VIA: Final = " via "  # stands between a person and a token in the name of a caller
@@ -176,6 +177,8 @@ class AccessControl:
         if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is RouteAccessLevel.NODE):
             seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
             caller = seen[0] if seen is not None and self._trusted_time.latest_ms() < seen[1] else await self._identify(headers)
+            if _CALLER in headers:
+                _check_expected(caller, headers)
         named = headers.get(_TENANT)
         # Nearly all requests repeat an earlier caller and route, so reuse that decision.
         admitted = caller.admitted.get(id(route)) if named is None else None
@@ -432,6 +435,16 @@ def _acting_for(caller: Principal, user: str) -> Principal:
             f"the header {_USER} must have 1 to {USER_LENGTH_MAX} printable characters without spaces, like an e-mail address"
         )
     return replace(caller, name=user + VIA + caller.name, user=user)
+
+
+def _check_expected(caller: Principal, headers: Mapping[str, str]) -> None:
+    """Raise `Unauthenticated` unless the caller is the one that the request expects to be, written as `TENANT/NAME`.
+
+    All tabs of a browser share one cookie, so a login in one tab would otherwise change whose data the others show and change.
+    """
+    name = _acting_for(caller, headers[_USER]).name if _USER in headers else caller.name
+    if unquote(headers[_CALLER]) != f"{caller.tenant}/{name}":
+        raise Unauthenticated(f"the token is not the one that {_CALLER} names, because the login has changed; log in again")
 
 
 def check_scope(caller: Principal, scope: Scope) -> None:

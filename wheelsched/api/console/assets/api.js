@@ -6,12 +6,15 @@ import { useEffect, useRef, useState } from "./vendor/hooks.js";
 const API = new URL("../v1/", import.meta.url);
 const READ_TIMEOUT_MS = 15_000;
 const PROBE_TIMEOUT_MS = 3_000;
+const UNCANCELLED = new AbortController().signal; // a call with a signal also has the timeout of a read
 const RETRY_S = [4, 8, 16, 30];
 
 // --- state
 
 export const state = {
   session: undefined, // the answer of GET /v1/session; null: nobody is logged in
+  isLocked: false, // the browser's login is no longer `session`: the page is hidden, with what was typed, until somebody logs in
+  unsettled: new Map(), // the changes whose outcome is not known yet, for `draft.js`
   now: null, // the node's clock at its last answer, in ms: ages are never measured by the browser's
   isSilent: false, // the last call got no answer
   dialog: null,
@@ -56,8 +59,13 @@ export function address() {
   return { section, name: encodeURIComponent(name), query: new URLSearchParams(query) };
 }
 
+/** The tenant of a tenant's token, which can see no other. */
+const ownTenant = (session = state.session) => (session?.auth === "token" ? session.tenant : null);
+
+export const shownTenant = (session = state.session) => ownTenant(session) ?? address().query.get("tenant") ?? "default";
+
 /** The link to a page, in the tenant that is being looked at. */
-export const href = (path, query) => `#/${path}${queryString({ tenant: address().query.get("tenant"), ...query })}`;
+export const href = (path, query) => `#/${path}${queryString({ tenant: !ownTenant() && address().query.get("tenant"), ...query })}`;
 
 export const hasScope = (needed) => state.session?.scopes.some((scope) => scope === needed || scope === "admin");
 
@@ -83,23 +91,69 @@ function queryString(query = {}) {
   return text && `?${text}`;
 }
 
+// --- the login
+
+/** Who the page says is logged in, and the tenant that its address names. All tabs share one cookie, so each request states both. */
+export function currentIdentity() {
+  const { session } = state;
+  const caller = session?.auth === "token" && encodeURIComponent(`${session.tenant ?? ""}/${session.name}`);
+  return { session, caller, tenant: address().query.get("tenant") };
+}
+
+/** Continues as `session`. The page and what was typed into it stay, unless they belong to another tenant. */
+export function enter(session) {
+  const before = state.session ? shownTenant() : address().query.get("tenant");
+  const isOtherTenant = before && before !== shownTenant(session);
+  // The overview is closed to a token that is good for some queues alone.
+  if (isOtherTenant || (session.queues && !address().section)) location.replace(session.queues ? "#/queues" : "#/");
+  update({ session, isLocked: false, ...(isOtherTenant && { dialog: null }), revision: state.revision + 1 });
+}
+
 // --- calls
 
-export const get = (path, query, signal) => request("GET", path + queryString(query), { signal }).then(parse).catch(explainTimeout);
-export const send = (method, path, body, headers) => request(method, path, { body, headers }).then(parse);
-export const post = (path, body = {}) => send("POST", path, body);
+export const get = (path, query, signal = UNCANCELLED) => call("GET", path + queryString(query), { signal }).then(parse).catch(explainTimeout);
+
+/** Returns the response to a GET, for a body that must not be parsed. */
+export const getRaw = (path) => call("GET", path);
+
+/** Returns the JSON text of a resource, whose numbers parsing could change. */
+export const getText = (path) => call("GET", path, { signal: UNCANCELLED }).then((response) => response.text()).catch(explainTimeout);
+
+/** Returns whether a resource does not exist. */
+export const isGone = (path) => get(path).then(() => false, (error) => error.status === 404 || Promise.reject(error));
+
+/** Returns the node's answer to a POST that changes nothing: a preview, or a request with `dry_run`. */
+export function dryRun(path, body) {
+  if (!path.endsWith(":preview") && !body.dry_run) throw new Error(`${path} is a change, so it needs an action`);
+  return call("POST", path, { body, signal: UNCANCELLED }).then(parse).catch(explainTimeout);
+}
+
+/** Sends one request of a change. Only `changes.js` calls this. Returns the parsed `data`, and whether the node recognised a repeat. */
+export async function transmit(method, path, { deadlineS, ...options }) {
+  const deadline = AbortSignal.timeout(deadlineS * 1000);
+  try {
+    const response = await call(method, path, { ...options, deadline });
+    return { data: await parse(response), isReplay: response.headers.has("Idempotent-Replayed") };
+  } catch (error) {
+    if (error.title && (error.status || !deadline.aborted)) throw error;
+    const detail = deadline.aborted ? `The node did not respond within ${deadlineS} seconds.` : "The node's response was cut off.";
+    throw Object.assign(new Error(detail), { title: "No response" });
+  }
+}
 
 /** Returns the response. `body` is an object or JSON text. Throws an Error with `title`, and `status` and `request_id` if the node responded. */
-export async function request(method, path, { body, signal, headers: extra } = {}) {
-  const tenant = path !== "session" && address().query.get("tenant");
+async function call(method, path, { body, signal, deadline, headers: extra, identity = currentIdentity() } = {}) {
+  const { session, caller, tenant } = identity;
+  const isLogin = path === "session" && method !== "DELETE";
   const headers = {
     ...extra,
     ...(body && { "Content-Type": "application/json" }),
-    ...(tenant && { "Wheelsched-Tenant": encodeURI(tenant) }),
+    ...(tenant && path !== "session" && { "Wheelsched-Tenant": encodeURI(tenant) }),
+    ...(caller && !isLogin && { "Wheelsched-Caller": caller }),
   };
   const limited = signal && AbortSignal.any([signal, AbortSignal.timeout(READ_TIMEOUT_MS)]);
   const text = typeof body === "string" ? body : JSON.stringify(body);
-  const response = await fetch(API + path, { method, headers, body: text, signal: limited }).catch(() => null);
+  const response = await fetch(API + path, { method, headers, body: text, signal: limited ?? deadline }).catch(() => null);
   signal?.throwIfAborted();
   if (limited?.aborted) {
     // Only a node that does not answer a probe either counts as silent.
@@ -109,7 +163,7 @@ export async function request(method, path, { body, signal, headers: extra } = {
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
   if (response?.status === 401 && !isProblem) {
-    throw Object.assign(new Error("The proxy no longer knows who you are. Reload the page to sign on again."), { title: "Signed out" });
+    throw Object.assign(new Error("The proxy no longer knows who you are. Sign on again in another tab, or reload this one."), { title: "Signed out", status: 401 });
   }
   if (!response?.ok && !isProblem) {
     update({ isSilent: true });
@@ -121,7 +175,7 @@ export async function request(method, path, { body, signal, headers: extra } = {
   if (response.ok) return response;
 
   const problem = await response.json();
-  if (response.status === 401) update({ session: null, dialog: null });
+  if (response.status === 401 && session === state.session) update(session ? { isLocked: true } : { session: null });
   throw Object.assign(new Error(problem.detail), problem);
 }
 
@@ -169,7 +223,7 @@ export function usePoll(load, seconds, { hold = false, once = false } = {}) {
 
     async function ask() {
       clearTimeout(timer);
-      if (isAsking || document.hidden) return;
+      if (isAsking || document.hidden || state.isLocked) return;
       isAsking = true;
       const outcome = await load((path, query) => get(path, query, signal)).then(
         (data) => ({ data, at: state.now, error: null }),

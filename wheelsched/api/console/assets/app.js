@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, get, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
+import { address, enter, get, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -25,7 +25,7 @@ const CLUSTER_WIDE = ["", "overview", "tenants", "forecast", "cluster"];
 const sections = () => SECTIONS.filter(({ path }) => path !== "tenants" || seesCluster());
 
 function App() {
-  const { session, dialog, announcement } = state;
+  const { session, isLocked, dialog, announcement } = state;
   return html`
     <button class="skip" onClick=${() => document.querySelector("h1")?.focus()}>Skip to the page</button>
     <header>
@@ -33,9 +33,10 @@ function App() {
         <svg viewBox="0 0 24 24" aria-hidden="true"><circle cx="12" cy="12" r="10" /><path d="M12 7v5l3 2" /></svg>
         wheelsched
       </a>
-      ${session && html`<${Navigation} /><${Tools} />`}
+      ${session && !isLocked && html`<${Navigation} /><${Tools} />`}
     </header>
-    <main class="stack">${session && html`<${Scope} />`}<${Router} /></main>
+    <main class="stack" hidden=${isLocked}>${session && html`<${Scope} />`}<${Router} /></main>
+    ${isLocked && html`<main class="stack"><${LazyPage} module="login" /></main>`}
     ${dialog}
     <div class="announcement" role="status">${announcement && html`<p key=${announcement}>${announcement.text}</p>`}</div>
   `;
@@ -100,12 +101,12 @@ async function openSettings() {
 // --- the router
 
 function Router() {
-  if (state.session === undefined) return html`<${AwaitSession} then=${(session) => update({ session })} />`;
+  if (state.session === undefined) return html`<${AwaitSession} then=${enter} />`;
   if (state.session === null) return html`<${LazyPage} key="login" module="login" />`;
   const { section, name, query } = address();
   const module = ROUTES.find(({ path }) => path === section)?.[name ? "one" : "list"];
   if (!module) return html`<${Page} title="No such page"><${Empty} title="This address does not exist">Choose a page above.<//><//>`;
-  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")}" module=${module} name=${name} query=${query} />`;
+  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")} ${state.session.tenant}" module=${module} name=${name} query=${query} />`;
 }
 
 function AwaitSession({ then }) {
@@ -143,7 +144,7 @@ let lastKey;
 
 function onKey(event) {
   const isTyping = event.target.matches("input:not([type=checkbox]), select, textarea");
-  if (state.shortcuts === "off" || !state.session || state.dialog || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
+  if (state.shortcuts === "off" || !state.session || state.isLocked || state.dialog || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
   const section = lastKey === "g" && sections().find(({ letter }) => letter === event.key);
   lastKey = event.key;
   if (section) location.assign(href(section.path));

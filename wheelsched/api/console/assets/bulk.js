@@ -1,11 +1,11 @@
 // One verb on many jobs: a dry run counts, the user confirms, and this tab works through them in slices.
 
-import { useEffect, useMemo, useState } from "./vendor/hooks.js";
-import { announce, openDialog, post, refresh, state } from "./api.js";
+import { dryRun, state } from "./api.js";
 import { BulkPreview, linkedText } from "./bulk-preview.js";
-import { Dialog, closeDialog } from "./dialogs.js";
+import { ActionButton } from "./dialogs.js";
+import { defineAction } from "./draft.js";
 import { count, number, spaced, sum, time } from "./format.js";
-import { Button, Checkbox, Command, Field, html } from "./parts.js";
+import { Command, html } from "./parts.js";
 
 export const VERBS = {
   cancel: { name: "Cancel", done: "Cancelled", statuses: ["SCHEDULED", "QUEUED", "RETRYING", "RUNNING"], isFinal: true },
@@ -21,22 +21,19 @@ const OLD_NODE = "The jobs were counted by a node of an earlier release, which c
 
 /** `selection`: { job_ids } or { filter }, as the API takes it. `what`: the same in words. */
 export function BulkButton({ verb, selection, what, ...rest }) {
-  const open = () => openDialog(html`<${BulkDialog} verb=${verb} selection=${selection} what=${what} />`);
-  return html`<${Button} needs="operate" onClick=${open} ...${rest}>${VERBS[verb].button ?? VERBS[verb].name}…<//>`;
+  return html`<${ActionButton} action=${ACTIONS_BY_VERB[verb]} subject=${{ selection, what }} ...${rest}>${VERBS[verb].button ?? VERBS[verb].name}…<//>`;
 }
 
-/** The work of one dialog. `phase`: counting, asking, then working and stopped in turns, and done. */
+/** The work of one dialog. `phase`: asking, then working and stopped in turns, and done. */
 class Work {
-  phase = "counting";
-  matched = 0;
-  isExact = true;
+  phase = "asking";
   changed = 0;
   stopping = 0;
   linked = 0;
   isCountExact = true;
-  isUnknown = false; // whether the last request may have changed jobs without a response
   refused = {};
-  error = null;
+  #verb;
+  #selection;
   #cursor;
   #nextSliceAt = 0; // by performance.now()
   #isStopped = false;
@@ -44,44 +41,37 @@ class Work {
   #spreadOfRest;
   #wake = () => {};
 
-  constructor(verb, selection, onChange) {
-    this.call = (options) => post(`jobs:${verb}`, { ...selection, ...options });
-    this.set = (changes) => onChange(Object.assign(this, changes));
+  /** Counts the selected jobs, and returns the work on them. */
+  static async count(verb, selection) {
+    const { matched, is_exact, preview, start_cursor } = await dryRun(`jobs:${verb}`, { ...selection, dry_run: true, preview: true });
+    if (!start_cursor) throw Object.assign(new Error(OLD_NODE), { title: "Upgrade in progress" });
+    const work = Object.assign(new Work(), { matched, isExact: is_exact, preview });
+    work.#verb = verb;
+    work.#selection = selection;
+    work.#cursor = start_cursor; // it limits the action to the jobs that were counted
+    return work;
   }
 
   get left() {
     return Math.max(0, this.matched - this.changed - sum(Object.values(this.refused)));
   }
 
-  async count() {
-    try {
-      const { matched, is_exact, preview, start_cursor } = await this.call({ dry_run: true, preview: true });
-      if (!start_cursor) throw Object.assign(new Error(OLD_NODE), { title: "Upgrade in progress" });
-      this.#cursor = start_cursor; // it limits the action to the jobs that were counted
-      this.set({ phase: "asking", matched, isExact: is_exact, preview });
-    } catch (error) {
-      this.set({ error });
-    }
-  }
-
-  /** From where it stands to the end, at `rate` jobs a second if one is given. */
-  async run(rate) {
+  /** From where it stands to the end, at `rate` jobs a second if one is given. It calls `redraw` whenever it has made progress. */
+  async run(send, rate, redraw) {
     this.#isStopped = false;
-    this.set({ phase: "working", error: null });
+    this.phase = "working";
     try {
       while (this.#cursor !== null) {
+        redraw();
         await this.#waitForTurn();
         if (this.#isStopped) break;
-        await this.#slice(rate);
+        await this.#slice(send, rate);
       }
-    } catch (error) {
-      this.error = error;
-      this.isUnknown ||= !error.status || (error.status >= 500 && error.status !== 503);
+    } finally {
+      this.#isHandedOver = false;
+      this.#spreadOfRest = undefined;
+      this.phase = this.#cursor === null ? "done" : "stopped";
     }
-    this.#isHandedOver = false;
-    this.#spreadOfRest = undefined;
-    this.set({ phase: this.#cursor === null ? "done" : "stopped" });
-    refresh();
   }
 
   stop() {
@@ -101,15 +91,15 @@ class Work {
     await new Promise((resolve) => setTimeout((this.#wake = resolve), waitMs));
   }
 
-  async #slice(rate) {
+  async #slice(send, rate) {
     // A repeated request also counts what an earlier try with its cursor has changed.
-    const page = await this.call({ cursor: this.#cursor, ...(rate && this.#pace(rate)) });
+    const page = await send("POST", `jobs:${this.#verb}`, { ...this.#selection, cursor: this.#cursor, ...(rate && this.#pace(rate)) });
     const { changed, stopping = 0, linked = 0, is_exact, refused, next_cursor } = page;
     for (const [code, jobs] of Object.entries(refused)) this.refused[code] = (this.refused[code] ?? 0) + jobs;
     if (rate) this.#nextSliceAt = performance.now() + (changed / rate) * 1000;
     this.#cursor = next_cursor;
     this.isCountExact &&= is_exact;
-    this.set({ changed: this.changed + changed, stopping: this.stopping + stopping, linked: this.linked + linked, isUnknown: false });
+    Object.assign(this, { changed: this.changed + changed, stopping: this.stopping + stopping, linked: this.linked + linked });
   }
 
   #pace(rate) {
@@ -126,61 +116,63 @@ function mayTakeUpcomingRuns(verb, { filter }) {
   return [VERBS[verb].statuses, filter.status].every((statuses) => statuses?.includes("SCHEDULED") ?? true);
 }
 
-function BulkDialog({ verb, selection, what }) {
-  const [, redraw] = useState();
-  const [takesUpcoming, setTakesUpcoming] = useState(false);
-  const hasChoice = mayTakeUpcomingRuns(verb, selection);
-  const chosen = takesUpcoming ? { filter: { ...selection.filter, upcoming_runs: true } } : selection;
-  const work = useMemo(() => new Work(verb, chosen, () => redraw({})), [takesUpcoming]);
-  const [rate, setRate] = useState(RATE_DEFAULT);
-  const [typed, setTyped] = useState("");
-  useEffect(() => {
-    work.count();
-    return () => work.stop();
-  }, [work]);
+const isAsking = (work) => work?.phase === "asking";
+const isPaced = (verb, work) => verb === "redrive" && work?.matched > 1;
+const mustType = (work) => isAsking(work) && work.matched + (work.preview?.linked ?? 0) > TYPED_ABOVE;
+const labelOf = (verb, { isExact, matched }) => `${VERBS[verb].name} ${isExact ? "" : "more than "}${count(matched, "job")}`;
 
-  const { name, done, isFinal, statuses } = VERBS[verb];
-  const { phase, matched } = work;
-  const label = `${name} ${work.isExact ? "" : "more than "}${count(matched, "job")}`;
-  const isPaced = verb === "redrive" && matched > 1;
-  const mustType = phase === "asking" && matched + (work.preview?.linked ?? 0) > TYPED_ABOVE;
+/** Returns the action of a verb. Its preview is the `Work`. */
+const actionOf = (verb, { name, done, isFinal }) =>
+  defineAction(`${verb}-jobs`, {
+    needs: "operate",
+    title: `${name} jobs`,
+    look: isFinal ? "danger" : "primary",
+    fields: ({ selection }) => ({
+      upcoming: {
+        label: "Include the upcoming runs of schedules",
+        type: "checkbox",
+        when: (_, { preview: work }) => mayTakeUpcomingRuns(verb, selection) && (!work || isAsking(work)),
+      },
+      rate: {
+        label: "Jobs per second",
+        ...{ type: "number", min: 0.1, step: "any", required: true, value: String(RATE_DEFAULT), parse: Number },
+        hint: ({ texts: { rate }, preview: work }) => rate >= 0.1 && `Done at ${time(state.now + (work.left / rate) * 1000)}.`,
+        when: (_, { preview: work }) => isPaced(verb, work) && ["asking", "stopped"].includes(work.phase),
+      },
+      typed: { label: ({ preview: work }) => `Type ${work.matched} to confirm`, inputmode: "numeric", when: (_, { preview }) => mustType(preview) },
+    }),
+    preview: {
+      on: ["upcoming"],
+      load: ({ upcoming }, { selection }) => Work.count(verb, upcoming ? { filter: { ...selection.filter, upcoming_runs: true } } : selection),
+    },
+    verb: ({ preview: work }) => (isAsking(work) ? work.matched > 0 && labelOf(verb, work) : work?.phase === "stopped" && "Continue"),
+    isReady: ({ preview: work, texts }) => !mustType(work) || texts.typed.replaceAll(/\D/g, "") === String(work.matched),
+    buttons: ({ preview: work }) => work?.phase === "working" && html`<button type="button" onClick=${() => work.stop()}>Stop</button>`,
+    body: (draft, fields) => html`<${BulkBody} verb=${verb} draft=${draft} fields=${fields} />`,
+    onClose: ({ preview: work }) => work?.stop(),
+    async submit({ rate }, { send, preview: work, redraw }) {
+      await work.run(send, rate, redraw);
+      if (work.matched !== 1 || work.changed !== 1 || work.phase !== "done") return null;
+      return `${work.stopping ? "Asked to stop" : done}: 1 job${work.linked ? `, with ${linkedText(work.linked, work.isCountExact)}` : ""}.`;
+    },
+  });
+const ACTIONS_BY_VERB = Object.fromEntries(Object.entries(VERBS).map(([verb, words]) => [verb, actionOf(verb, words)]));
 
-  async function onSubmit() {
-    if (phase === "working" || phase === "counting" || !matched) return;
-    await work.run(isPaced && rate);
-    if (matched === 1 && work.changed === 1 && work.phase === "done") {
-      announce(`${work.stopping ? "Asked to stop" : done}: 1 job${work.linked ? `, with ${linkedText(work.linked, work.isCountExact)}` : ""}.`);
-      closeDialog();
-    }
-  }
-
-  function stop(event) {
-    event.preventDefault(); // else the same click would submit the form, once this button has become "Continue"
-    work.stop();
-  }
-
-  const onTyped = ({ target }) => setTyped(target.value);
-  const isConfirmed = !mustType || typed.replaceAll(/\D/g, "") === String(matched);
-  const buttons = {
-    asking: matched > 0 && html`<button class=${isFinal ? "danger" : "primary"} disabled=${!isConfirmed}>${label}</button>`,
-    working: html`<button type="button" onClick=${stop}>Stop</button>`,
-    stopped: html`<button class="primary">Continue</button>`,
-  };
-  const title = `${name} jobs`;
-  const hasBegun = phase !== "counting" && phase !== "asking";
-  const onChoice = ({ target }) => setTakesUpcoming(target.checked);
+function BulkBody({ verb, draft: { subject, preview: work, texts, error, change }, fields }) {
+  const { done, isFinal, statuses } = VERBS[verb];
+  const { selection, what } = subject;
+  const isCounted = isAsking(work) && work.matched > 0;
+  const sparesUpcoming = mayTakeUpcomingRuns(verb, selection) && !texts.upcoming;
   return html`
-    <${Dialog} title=${title} onSubmit=${onSubmit} error=${work.error} buttons=${buttons[phase]}>
-      <p>${phase === "counting" ? !work.error && "Counting…" : html`<strong>${label}</strong>: ${what}.`}</p>
-      ${hasChoice && !hasBegun && html`<${Checkbox} label="Include the upcoming runs of schedules" checked=${takesUpcoming} onChange=${onChoice} />`}
-      ${phase === "asking" && matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}${hasChoice && !takesUpcoming && ", apart from any upcoming runs"}.</p>`}
-      ${phase === "asking" && matched > 0 && work.preview && html`<${BulkPreview} verb=${verb} matched=${matched} ...${work.preview} />`}
-      ${phase === "asking" && matched > 0 && isFinal && html`<p class="muted">This cannot be undone.</p>`}
-      ${isPaced && html`<${Pace} work=${work} rate=${rate} setRate=${setRate} />`}
-      ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${onTyped} />`}
-      ${phase === "asking" && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
-      ${hasBegun && html`<${Account} work=${work} done=${done} />`}
-    <//>
+    <p>${work ? html`<strong>${labelOf(verb, work)}</strong>: ${what}.` : !error && "Counting…"}</p>
+    ${fields("upcoming")}
+    ${isAsking(work) && !isCounted && html`<p class="muted">None of them is ${statuses.join(" or ")}${sparesUpcoming && ", apart from any upcoming runs"}.</p>`}
+    ${isCounted && work.preview && html`<${BulkPreview} verb=${verb} matched=${work.matched} ...${work.preview} />`}
+    ${isCounted && isFinal && html`<p class="muted">This cannot be undone.</p>`}
+    ${fields("rate", "typed")}
+    ${isPaced(verb, work) && html`<${Pace} work=${work} rate=${texts.rate} />`}
+    ${isAsking(work) && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
+    ${work && !isAsking(work) && html`<${Account} work=${work} done=${done} isUnknown=${change.isUnknown} />`}
   `;
 }
 
@@ -189,7 +181,7 @@ function Export({ queue }) {
   return queue && html`<div><small>To export the queue's dead letters first:</small><${Command} text=${command} /></div>`;
 }
 
-function Pace({ work, rate, setRate }) {
+function Pace({ work, rate }) {
   if (work.phase === "done") return html`<p class="muted">They start at ${rate} per second, even if you close this page.</p>`;
   if (work.phase === "working") {
     return html`
@@ -200,14 +192,12 @@ function Pace({ work, rate, setRate }) {
       <div><button type="button" disabled=${!work.isExact} onClick=${() => work.handOver()}>Continue in the background</button></div>
     `;
   }
-  const hint = rate >= 0.1 && `Done at ${time(state.now + (work.left / rate) * 1000)}.`;
-  const onInput = ({ target }) => setRate(target.value);
-  return html`<${Field} label="Jobs per second" type="number" min="0.1" step="any" required value=${rate} hint=${hint} onInput=${onInput} />`;
+  return null;
 }
 
-function Account({ work: { phase, matched, changed, stopping, linked, isCountExact, isUnknown, refused, left }, done }) {
+function Account({ work: { phase, matched, changed, stopping, linked, isCountExact, refused, left }, done, isUnknown }) {
   const stopped = isUnknown
-    ? "The outcome of the last request is unknown, so more jobs may have changed. Continue finishes the action and counts them."
+    ? "Continue finishes the action, and gives the true count."
     : "Stopped. The remaining jobs are unchanged.";
   const ending = { working: "Closing this stops it.", stopped, done: "Done." }[phase];
   const atLeast = isCountExact && !isUnknown ? "" : "at least ";

@@ -1,10 +1,9 @@
 // A parent's children: how many have finished and how, and the first few of them.
 
-import { href, openDialog, post, usePoll } from "./api.js";
-import { Confirm } from "./dialogs.js";
+import { href, usePoll } from "./api.js";
 import { count, number } from "./format.js";
 import { jobColumns } from "./pages/jobs.js";
-import { Button, Card, Facts, Loaded, Table, html } from "./parts.js";
+import { Card, Facts, Loaded, Table, html } from "./parts.js";
 
 const SHOWN = 10;
 const STATUSES = {
@@ -35,15 +34,4 @@ export function Children({ parent: { job_id: parent, children, close_by } }) {
       <div>${poll.error?.status !== 403 && html`<${Loaded} poll=${poll}>${table}<//>`}</div>
     <//>
   `;
-}
-
-export function CloseButton({ id }) {
-  const close = () => post(`jobs/${id}:close`).then(() => "Closed the parent.");
-  const ask = () =>
-    openDialog(html`
-      <${Confirm} title="Close the parent" verb="Close parent" action=${close}>
-        <p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>
-      <//>
-    `);
-  return html`<${Button} needs="produce" onClick=${ask}>Close…<//>`;
 }

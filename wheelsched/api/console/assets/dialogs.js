@@ -1,95 +1,174 @@
-// Dialogs, and the actions that several pages have. `openDialog` shows one at a time.
+// Shows an action of `draft.js` as a button with a dialog, or as a form on a page. `openDialog` shows one dialog at a time.
 
-import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
-import { announce, openDialog, post, refresh } from "./api.js";
-import { parseDuration, relative, time } from "./format.js";
-import { Button, Field, Problem, html, submitting } from "./parts.js";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
+import { announce, href, openDialog, refresh, state } from "./api.js";
+import { Draft } from "./draft.js";
+import { Button, Checkbox, Field, Problem, html, submitting } from "./parts.js";
+
+const PREVIEW_DELAY_MS = 250;
+
+const textOf = (text, argument) => (typeof text === "function" ? text(argument) : text);
+
+/** Redraws the component when the tab's state changes, which an open dialog would otherwise miss. Returns a function that does so too. */
+function useRedraw() {
+  const [, setDrawn] = useState();
+  const redraw = () => setDrawn({});
+  useLayoutEffect(() => {
+    addEventListener("statechange", redraw);
+    return () => removeEventListener("statechange", redraw);
+  }, []);
+  return redraw;
+}
 
 export function closeDialog() {
   document.querySelector("dialog")?.close(); // which gives the focus back to where it came from
   openDialog(null);
 }
 
-export function Dialog({ title, onSubmit = closeDialog, error, buttons, children }) {
+/** A modal dialog. While the user has to log in again it is hidden, and keeps its contents. */
+export function Dialog({ title, children }) {
   const element = useRef();
-  useLayoutEffect(() => element.current.showModal(), []);
+  useRedraw();
+  useLayoutEffect(() => (state.isLocked ? element.current.close() : element.current.showModal()), [state.isLocked]);
   // For Escape. After `closeDialog` the event comes too, when the next dialog may be open already.
-  const onClose = ({ target }) => target.isConnected && openDialog(null);
+  const onClose = ({ target }) => target.isConnected && !target.open && !state.isLocked && openDialog(null);
   return html`
     <dialog ref=${element} aria-labelledby="dialog-title" onClose=${onClose}>
-      <form class="stack" onSubmit=${submitting(onSubmit)}>
-        <h2 id="dialog-title">${title}</h2>
-        ${children}
-        <${Problem} error=${error} />
-        <div class="row end"><button type="button" onClick=${closeDialog}>Close</button>${buttons}</div>
-      </form>
+      <div class="stack"><h2 id="dialog-title">${title}</h2>${children}</div>
     </dialog>
   `;
 }
 
-/** Returns [run, error]: `run` does `action`, not twice at once, and announces what that returns. */
-export function useAction(action) {
-  const [error, setError] = useState();
-  const isBusy = useRef(false);
-  async function run(values) {
-    if (isBusy.current) return;
-    isBusy.current = true;
+export const DialogButtons = ({ children }) =>
+  html`<div class="row end"><button type="button" onClick=${closeDialog}>Close</button>${children}</div>`;
+
+/** The button of an action. `subject` is what the action works on, and the other properties are those of a `Button`. */
+export function ActionButton({ action, subject = {}, ...rest }) {
+  const [isBusy, setBusy] = useState(false);
+  async function start() {
+    const { hash } = location;
+    const open = (dialog) => location.hash === hash && openDialog(dialog);
     try {
-      announce(await action(values));
-      setError(null);
-      closeDialog();
-      refresh();
-    } catch (failure) {
-      setError(failure);
+      const draft = new Draft(action, action.load ? await action.load(subject) : subject);
+      await (action.isImmediate ? run(draft) : open(dialogOf(draft)));
+    } catch (error) {
+      open(html`<${Dialog} title="That did not work"><${Problem} error=${error} /><${DialogButtons} /><//>`);
     }
-    isBusy.current = false;
   }
-  return [run, error];
+  function onClick() {
+    if (isBusy) return;
+    setBusy(true);
+    start().finally(() => setBusy(false));
+  }
+  return html`<${Button} needs=${action.needs} data-action=${action.name} aria-busy=${isBusy} onClick=${onClick} ...${rest} />`;
 }
 
-/** Asks before `action(values)`; the values are those of the fields inside. */
-export function Confirm({ title, verb, action, disabled, look = "primary", children }) {
-  const [run, error] = useAction(action);
-  const button = html`<button class=${look} disabled=${disabled}>${verb}</button>`;
-  return html`<${Dialog} title=${title} onSubmit=${run} error=${error} buttons=${button}>${children}<//>`;
+/** The form of an action, on a page. The fields that the user has not edited follow `subject`. */
+export function ActionForm({ action, subject }) {
+  const draft = useMemo(() => new Draft(action, subject), []);
+  useMemo(() => (draft.subject = subject), [subject]);
+  return html`<${Form} draft=${draft} Buttons=${PageButtons} />`;
 }
 
-/** Acts without asking. */
-export async function act(path, body, announcement) {
-  try {
-    await post(path, body);
-    announce(announcement);
-    refresh();
-  } catch (error) {
-    openDialog(html`<${Dialog} title="That did not work" error=${error} />`);
-  }
+const PageButtons = ({ children }) => html`<div class="row">${children}</div>`;
+
+const dialogOf = (draft) => html`<${ActionDialog} key=${draft} draft=${draft} />`;
+
+function ActionDialog({ draft }) {
+  useLayoutEffect(() => () => draft.action.onClose?.(draft), [draft]);
+  return html`<${Dialog} title=${textOf(draft.action.title, draft.subject)}><${Form} draft=${draft} Buttons=${DialogButtons} /><//>`;
 }
 
-// --- pausing a queue or a schedule
+const shown = new WeakSet(); // the drafts whose forms are on the screen
 
-const PAUSE_MEANS = {
-  queue: "Workers get no more jobs from this queue. Jobs still become due, and running jobs continue.",
-  schedule: "No more runs start. Runs skipped during the pause are not caught up.",
-};
-
-export function PauseButton({ kind, of: { name, paused }, look }) {
-  const verb = paused ? "Resume" : "Pause";
-  const resume = () => act(`${kind}s/${name}:resume`, {}, `Resumed ${name}.`);
-  async function pause({ note, period = "" }) {
-    await post(`${kind}s/${name}:pause`, { note: note || undefined, for_s: parseDuration(period, "Resume after") ?? undefined });
-    return `Paused ${name}.`;
+/** Submits a draft and reports the outcome, also if its form has been closed or the user has gone to another page meanwhile. */
+async function run(draft) {
+  const { hash } = location;
+  const { failures, action } = draft;
+  const dialog = shown.has(draft) || action.isImmediate ? state.dialog : null;
+  const result = await draft.submit();
+  const isHere = location.hash === hash && state.dialog === dialog;
+  if (result) {
+    announce(result.text);
+    if (isHere && dialog) closeDialog();
+    if (isHere && result.next) location.assign(href(result.next));
+  } else if (draft.failures > failures && !shown.has(draft)) {
+    const what = draft.change.isUnknown ? "The outcome is unknown." : (draft.error?.message ?? Object.values(draft.errors).join(" "));
+    if (isHere) openDialog(dialogOf(draft));
+    else announce(`${textOf(action.title, draft.subject)}: ${what}`);
   }
-  const ask = () =>
-    openDialog(html`
-      <${Confirm} title="Pause ${name}" verb="Pause ${kind}" action=${pause}>
-        <p>${PAUSE_MEANS[kind]}</p>
-        <${Field} label="Note" name="note" maxlength="200" hint="The reason for the pause, shown to others." />
-        ${kind === "queue" && html`<${Field} label="Resume after" name="period" placeholder="Only by hand" hint="A duration such as 10m or 2h." />`}
+  refresh();
+}
+
+function Form({ draft, Buttons }) {
+  const element = useRef();
+  const redraw = useRedraw();
+  const { action, change, error, isBusy, texts } = draft;
+  useLayoutEffect(() => {
+    draft.onChange = redraw;
+    shown.add(draft);
+    return () => shown.delete(draft);
+  }, [draft]);
+  usePreview(draft);
+  useLayoutEffect(() => {
+    if (!draft.failures) return;
+    const field = element.current.querySelector("[aria-invalid=true]");
+    field?.closest("details")?.setAttribute("open", "");
+    field?.focus();
+    (field?.parentElement ?? element.current.querySelector("[role=alert]"))?.scrollIntoView({ block: "nearest" });
+  }, [draft.failures]);
+
+  const verb = textOf(action.verb, draft);
+  const isReady = Boolean(verb) && (action.isReady?.(draft) ?? true);
+  const { fields: all, shownNames } = draft;
+  function fields(...names) {
+    const wanted = shownNames.filter((name) => !names.length || names.includes(name));
+    return wanted.map((name) => html`<${DraftField} key=${name} draft=${draft} name=${name} field=${all[name]} text=${texts[name]} />`);
+  }
+  const advice = action.repeatRisk?.(texts) || "It is safe to send it again: it will happen only once.";
+  return html`
+    <form ref=${element} class="stack" data-form=${action.name} aria-busy=${isBusy} onSubmit=${submitting(() => isReady && run(draft))}>
+      ${action.body?.(draft, fields)}
+      ${
+        change.isUnknown &&
+        !isBusy &&
+        html`
+        <div class="notice warn" role="alert">
+          <strong>The outcome is unknown</strong>
+          <p>${error?.title === "No response" && `${error.message} `}The change may have been made. ${advice}</p>
+        </div>
+      `
+      }
+      <${Problem} error=${!(change.isUnknown && error?.title === "No response") && error}>
+        ${error?.path && html`<p><a href=${href(error.path)}>Open it</a></p>`}
       <//>
-    `);
-  return html`<${Button} needs="operate" class=${look} aria-label="${verb} ${name}" onClick=${paused ? resume : ask}>${verb}<//>`;
+      <${Buttons}>
+        ${action.buttons?.(draft)}
+        ${verb && html`<${Button} key="submit" needs=${action.needs} type="submit" class=${action.look ?? "primary"} disabled=${!isReady} aria-busy=${isBusy}>${verb}<//>`}
+      <//>
+    </form>
+  `;
 }
 
-export function pauseText({ at, by, note, until }) {
-  return `Paused ${by ? `by ${by} ` : ""}${relative(at)}${until ? `, until ${time(until)}` : ""}${note ? `: “${note}”` : ""}`;
+function usePreview(draft) {
+  const isWaitingForLogin = state.isLocked && !draft.preview;
+  useEffect(() => {
+    if (!draft.action.preview || isWaitingForLogin) return;
+    const timer = setTimeout(() => draft.loadPreview(), draft.previewRound && PREVIEW_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, [draft, draft.previewRound, isWaitingForLogin]);
+}
+
+function DraftField({ draft, name, field: { parse, when, pointers, isOptionalInPreview, value, hint, ...rest }, text }) {
+  if (rest.type === "checkbox") {
+    return html`<${Checkbox} ...${rest} name=${name} checked=${Boolean(text)} onChange=${({ target }) => draft.edit(name, target.checked || "")} />`;
+  }
+  const error = draft.errors[name];
+  const id = `${draft.action.name}-${name}-note`;
+  const note = error ?? textOf(hint, draft);
+  return html`
+    <${Field} ...${rest} label=${textOf(rest.label, draft)} name=${name} value=${text} onInput=${({ target }) => draft.edit(name, target.value)}
+      aria-invalid=${Boolean(error)} aria-describedby=${note ? id : null}
+      hint=${note && html`<span id=${id} class=${error && "toned bad"}>${note}</span>`} />
+  `;
 }

@@ -34,16 +34,15 @@ export function duration(seconds) {
 }
 
 const UNITS_S = { d: 86_400, h: 3600, m: 60, s: 1, ms: 0.001 };
-const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|[dhms]) */g;
+const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|d(?:ays?)?|h(?:ours?)?|m(?:in(?:ute)?s?)?|s(?:ec(?:ond)?s?)?) */g;
 
-export const inputError = (message) => Object.assign(new Error(message), { title: "Invalid input" });
-
-/** Returns the seconds of a typed duration such as 90, 2h30m or 30d, or null if it is blank. `label` names the field in the error. */
-export function parseDuration(typed, label) {
+/** Returns the seconds of a typed duration such as 90, 2h30m or 30 days, or null if it is blank. */
+export function parseDuration(typed) {
   const text = typed.trim().replace(/^\d+(\.\d+)?$/, "$&s");
   if (!text) return null;
-  if (text.replace(DURATION_PART, "")) throw inputError(`${label}: “${typed}” is not a duration. Use a value such as 90s, 10m, 2h30m or 30d.`);
-  return Math.round(1000 * sum([...text.matchAll(DURATION_PART)].map(([, amount, unit]) => amount * UNITS_S[unit]))) / 1000;
+  if (text.replace(DURATION_PART, "")) throw new Error(`“${typed.trim()}” is not a duration. Use a value such as 90s, 10m, 2h30m or 30d.`);
+  const parts = [...text.matchAll(DURATION_PART)].map(([, amount, unit]) => amount * (UNITS_S[unit] ?? UNITS_S[unit[0]]));
+  return Math.round(1000 * sum(parts)) / 1000;
 }
 
 /** Returns seconds as text for `parseDuration`, in the largest unit that loses nothing. */

@@ -1,14 +1,15 @@
 // Pauses all queues with one note, and later resumes only those. A queue that was paused for another reason stays paused.
 
-import { useEffect, useState } from "./vendor/hooks.js";
-import { address, get, openDialog, post } from "./api.js";
-import { Confirm } from "./dialogs.js";
+import { get } from "./api.js";
+import { ActionButton } from "./dialogs.js";
+import { defineAction } from "./draft.js";
 import { count } from "./format.js";
-import { Button, Field, Problem, html } from "./parts.js";
+import { html } from "./parts.js";
+import { pause, resume } from "./pause.js";
 
 export const MaintenanceButtons = () => html`
-  <${Button} needs="operate" onClick=${() => openDialog(html`<${PauseAll} />`)}>Pause all…<//>
-  <${Button} needs="operate" onClick=${() => openDialog(html`<${ResumeAll} />`)}>Resume all…<//>
+  <${ActionButton} action=${PAUSE_ALL}>Pause all…<//>
+  <${ActionButton} action=${RESUME_ALL}>Resume all…<//>
 `;
 
 async function allQueues() {
@@ -22,54 +23,56 @@ async function allQueues() {
   return queues;
 }
 
-function useAllQueues() {
-  const [result, setResult] = useState({});
-  useEffect(() => {
-    allQueues().then(
-      (queues) => setResult({ queues }),
-      (error) => setResult({ error }),
-    );
-  }, []);
-  return result;
+/** Returns the queues that the dialog counted, except those that somebody has since paused with another note. */
+async function withoutOtherPauses(counted, note) {
+  const taken = new Set((await allQueues()).filter((queue) => queue.paused && queue.pause?.note !== note).map(({ name }) => name));
+  return counted.filter(({ name }) => !taken.has(name));
 }
 
-/** Changes the chosen queues as they are now, so that submitting again after an error continues. Returns how many there were. */
-async function changeAll(isChosen, verb, body) {
-  const tenant = address().query.get("tenant");
-  const chosen = (await allQueues()).filter(isChosen);
-  for (const [done, { name }] of chosen.entries()) {
-    // A request goes to the tenant that the page shows.
-    if (address().query.get("tenant") !== tenant) return `only ${count(done, "queue")}, because you switched tenants`;
-    await post(`queues/${name}:${verb}`, body);
-  }
-  return count(chosen.length, "queue");
-}
+const PAUSE_ALL = defineAction("pause-all-queues", {
+  needs: "operate",
+  title: "Pause all queues",
+  load: async () => (await allQueues()).filter(({ paused }) => !paused),
+  verb: ({ subject }) => `Pause ${count(subject.length, "queue")}`,
+  isReady: ({ subject }) => subject.length > 0,
+  fields: () => ({ note: { label: "Note", required: true, maxlength: 200, hint: "“Resume all” resumes only the queues with this note." } }),
+  body: (_, fields) => html`
+    <p>Running jobs continue. A queue that is already paused keeps its own note and end, and a queue that is created from now on is not paused.</p>
+    ${fields()}
+  `,
+  async submit({ note }, { send, subject: counted }) {
+    const chosen = await withoutOtherPauses(counted, note);
+    for (const { name } of chosen) await pause(send, "queue", name, { note });
+    return `Paused ${count(chosen.length, "queue")}.`;
+  },
+});
 
-function PauseAll() {
-  const { queues, error } = useAllQueues();
-  const running = queues?.filter(({ paused }) => !paused).length;
-  const pause = async ({ note }) => `Paused ${await changeAll(({ paused }) => !paused, "pause", { note })}.`;
-  return html`
-    <${Confirm} title="Pause all queues" verb=${queues ? `Pause ${count(running, "queue")}` : "Pause"} action=${pause} disabled=${!running}>
-      <p>Running jobs continue. A queue that is already paused keeps its own note and end, and a queue that is created later is not paused.</p>
-      <${Field} label="Note" name="note" required maxlength="200" hint="“Resume all” resumes only the queues with this note." />
-      <${Problem} error=${error} />
-    <//>
-  `;
-}
-
-function ResumeAll() {
-  const { queues, error } = useAllQueues();
-  const counts = new Map();
-  for (const { pause } of queues ?? []) if (pause?.note) counts.set(pause.note, (counts.get(pause.note) ?? 0) + 1);
-  const largestFirst = [...counts].sort((one, other) => other[1] - one[1]);
-  const options = Object.fromEntries(largestFirst.map(([note, total], index) => [index, `${note} (${count(total, "queue")})`]));
-  const resume = async ({ index }) => `Resumed ${await changeAll(({ pause }) => pause?.note === largestFirst[index][0], "resume")}.`;
-  return html`
-    <${Confirm} title="Resume all queues" verb="Resume queues" action=${resume} disabled=${!counts.size}>
-      <p>${queues && !counts.size ? "No queue is paused with a note." : "Queues that were paused with another note, or with none, stay paused."}</p>
-      ${counts.size > 0 && html`<${Field} label="Paused with the note" name="index" value="0" options=${options} />`}
-      <${Problem} error=${error} />
-    <//>
-  `;
-}
+const RESUME_ALL = defineAction("resume-all-queues", {
+  needs: "operate",
+  title: "Resume all queues",
+  /** Returns the paused queues in groups with the same note, the largest first. */
+  async load() {
+    const byNote = new Map();
+    for (const queue of await allQueues()) {
+      const note = queue.pause?.note;
+      if (note) (byNote.get(note) ?? byNote.set(note, []).get(note)).push(queue);
+    }
+    return [...byNote.values()].sort((one, other) => other.length - one.length);
+  },
+  verb: "Resume queues",
+  isReady: ({ subject }) => subject.length > 0,
+  fields(groups) {
+    const options = { ...groups.map((queues) => `${queues[0].pause.note} (${count(queues.length, "queue")})`) };
+    return groups.length ? { index: { label: "Paused with the note", value: "0", options } } : {};
+  },
+  body: ({ subject }, fields) => html`
+    <p>${subject.length ? "Queues that were paused with another note, or with none, stay paused." : "No queue is paused with a note."}</p>
+    ${fields()}
+  `,
+  async submit({ index }, { send, subject: groups }) {
+    const { note } = groups[index][0].pause;
+    const chosen = await withoutOtherPauses(groups[index], note);
+    for (const queue of chosen) await resume(send, "queue", queue);
+    return `Resumed ${count(chosen.length, "queue")}.`;
+  },
+});

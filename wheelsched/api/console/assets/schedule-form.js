@@ -1,155 +1,141 @@
 // The dialogs that create, edit and delete a schedule.
 
-import { useEffect, useState } from "./vendor/hooks.js";
-import { href, openDialog, post, request, send } from "./api.js";
-import { Confirm, Dialog } from "./dialogs.js";
-import { JobFields, payloadText, useIdempotencyKey, withTask } from "./enqueue.js";
-import { durationInput, parseDuration, viewerZone } from "./format.js";
+import { dryRun, getText, isGone } from "./api.js";
+import { ActionButton } from "./dialogs.js";
+import { createdEarlier, defineAction, fieldError } from "./draft.js";
+import { viewerZone } from "./format.js";
+import { durationField, trimmed } from "./inputs.js";
+import { JobFields, checkTask, jobFields, withTask } from "./job-fields.js";
 import { indented, members, objectText } from "./json-text.js";
-import { Button, Field, Time, html } from "./parts.js";
+import { Time, html } from "./parts.js";
 
 const KINDS = { cron: "By a cron expression", interval: "At an interval", manual: "Only on demand" };
 const OVERLAPS = { allow: "Run both", forbid: "Skip the new run", replace: "Cancel the old run", buffer_one: "Let one new run wait" };
 const MISSED = { run_latest: "Run the latest", run_all: "Run all", skip: "Skip them" };
-const PREVIEW_DELAY_MS = 250;
+const TIMING = ["kind", "cron", "time_zone", "every_s"];
+const ZONES = Intl.supportedValuesOf("timeZone");
 
-export function NewScheduleButton({ queue }) {
-  const open = () => openDialog(html`<${ScheduleForm} initial=${{ queue, kind: "cron", time_zone: viewerZone() }} />`);
-  return html`<${Button} needs="operate" onClick=${open}>New schedule…<//>`;
-}
-
-export function EditScheduleButton({ name }) {
-  async function open() {
-    try {
-      const text = await (await request("GET", `schedules/${name}`)).text();
-      const [schedule, template] = [JSON.parse(text), members(members(text).job_template)];
-      openDialog(html`<${ScheduleForm} schedule=${schedule} template=${template} initial=${inputsOf(schedule, template)} />`);
-    } catch (error) {
-      openDialog(html`<${Dialog} title="That did not work" error=${error} />`);
-    }
-  }
-  return html`<${Button} needs="operate" onClick=${open}>Edit…<//>`;
-}
-
-export function DeleteScheduleButton({ schedule }) {
-  const { name } = schedule;
-  async function remove() {
-    await send("DELETE", `schedules/${name}`);
-    location.assign(href("schedules"));
-    return `Deleted ${name}.`;
-  }
-  const ask = () =>
-    openDialog(html`
-      <${Confirm} title="Delete ${name}" verb="Delete schedule" look="danger" action=${remove}>
-        <p>The schedule creates no more runs. Runs that are already due continue. This cannot be undone, so pause it if you are unsure.</p>
-        <${DefinedInCode} schedule=${schedule} />
-      <//>
-    `);
-  return html`<${Button} needs="operate" onClick=${ask}>Delete…<//>`;
-}
+export const NewScheduleButton = ({ queue }) => html`<${ActionButton} action=${CREATE} subject=${{ queue }}>New schedule…<//>`;
+export const EditScheduleButton = ({ name }) => html`<${ActionButton} action=${EDIT} subject=${{ name }}>Edit…<//>`;
+export const DeleteScheduleButton = ({ schedule }) => html`<${ActionButton} action=${DELETE} subject=${schedule}>Delete…<//>`;
 
 function DefinedInCode({ schedule }) {
   if (!schedule?.job_template.labels["wheelsched.definition"]) return null;
   return html`<p class="notice warn">This schedule is defined in an application's code, so its next deployment may undo your change.</p>`;
 }
 
-/** Returns the values of the form's fields for a stored schedule. `template` has the JSON text of each member of its job template. */
-function inputsOf({ cron, time_zone, every_s, overlap, missed_runs, job_template: job }, template) {
+/** Returns the form's fields, for a stored `schedule` or a new one. `template` has the JSON text of each member of its job template. */
+function scheduleFields({ schedule, template = {}, queue }) {
+  const { cron, time_zone = viewerZone(), every_s, overlap = "allow", missed_runs, job_template: job = { queue } } = schedule ?? {};
+  const payload = template.payload && template.payload !== "null" ? indented(template.payload) : "";
+  const hasPayload = !template.payload_ref && job.target?.body == null;
+  const isCron = ({ kind }) => kind === "cron";
   return {
-    kind: cron ? "cron" : every_s ? "interval" : "manual",
-    cron,
-    time_zone: time_zone ?? viewerZone(),
-    every: durationInput(every_s),
-    overlap,
-    missed: missed_runs.policy,
-    queue: job.queue,
-    task: job.labels.task ?? "",
-    priority: job.priority,
-    payload: template.payload && template.payload !== "null" ? indented(template.payload) : "",
+    name: { label: "Name", required: true, isOptionalInPreview: true, placeholder: "daily-digest", parse: trimmed, when: () => !schedule },
+    kind: { label: "Repeat", options: KINDS, value: cron || !schedule ? "cron" : every_s ? "interval" : "manual" },
+    cron: { label: "Cron expression", value: cron, required: true, placeholder: "30 7 * * MON-FRI", parse: trimmed, when: isCron },
+    time_zone: { label: "Time zone", value: time_zone, placeholder: "UTC", list: "zones", parse: (text) => text.trim() || "UTC", when: isCron },
+    every_s: { label: "Every", ...durationField(every_s), required: true, placeholder: "15m", when: ({ kind }) => kind === "interval" },
+    ...jobFields({ ...job, task: job.labels?.task, payload, hasPayload }, "/job_template"),
+    overlap: { label: "If a run is still active", options: OVERLAPS, value: overlap },
+    missed_runs: { label: "Runs missed in an outage", options: MISSED, value: missed_runs?.policy ?? "run_latest" },
   };
 }
 
-function timingOf({ kind, cron, time_zone, every }) {
-  if (kind === "cron") return { cron: cron.trim(), time_zone: time_zone.trim() || "UTC" };
-  return kind === "interval" ? { every_s: parseDuration(every, "Every") } : { cron: null, every_s: null };
+function timingOf({ kind, cron, time_zone, every_s }) {
+  if (kind === "cron") return { cron, time_zone };
+  return kind === "interval" ? { every_s } : { cron: null, every_s: null };
 }
 
-function ScheduleForm({ schedule, template, initial }) {
-  const key = useIdempotencyKey();
-  const [inputs, setInputs] = useState(initial);
+function previewRuns(values, { schedule }) {
+  if (values.kind === "manual") return null;
+  const timing = timingOf(values);
+  const anchor_at = timing.every_s === schedule?.every_s ? schedule?.anchor_at : undefined;
+  const { name = values.name, start_at, end_at, skip_dates } = schedule ?? {};
+  const kept = { anchor_at, start_at, end_at, ...(skip_dates?.length && { skip_dates }) };
+  return dryRun("schedules:preview", { name: name || undefined, ...timing, ...kept, count: 3 });
+}
 
-  async function create(values) {
-    const { name, queue, task, priority, payload, overlap, missed } = values;
-    const job = objectText({ payload: payloadText(payload, task) }, { queue: queue.trim(), priority, labels: withTask({}, task) });
-    const body = objectText({ job_template: job }, { name: name.trim(), ...timingOf(values), overlap, missed_runs: { policy: missed } });
-    await send("POST", "schedules", body, { "Idempotency-Key": key });
-    location.assign(href(`schedules/${name.trim()}`));
-    return `Created ${name.trim()}.`;
-  }
+function previewText({ next_runs, warnings }) {
+  const runs = next_runs.map((at, index) => html`${index > 0 && " · "}<${Time} at=${at} withDay />`);
+  return [`Next runs, in ${viewerZone()}: `, runs.length ? runs : "none", warnings.map((text) => html`<small>⚑ ${text}</small>`)];
+}
 
+const FORM = {
+  needs: "operate",
+  fields: scheduleFields,
+  preview: { on: ["name", ...TIMING], load: previewRuns },
+  body: ({ subject, preview }, fields) => html`
+    <${DefinedInCode} schedule=${subject.schedule} />
+    <div class="fields">${fields("name", ...TIMING)}</div>
+    <datalist id="zones">${ZONES.map((zone) => html`<option value=${zone} />`)}</datalist>
+    <p class="muted" role="status">${preview && previewText(preview)}</p>
+    <${JobFields} fields=${fields} />
+    <div class="fields">${fields("overlap", "missed_runs")}</div>
+  `,
+};
+
+const CREATE = defineAction("create-schedule", {
+  ...FORM,
+  title: "New schedule",
+  verb: "Create schedule",
+  id: () => "",
+  async submit(values, { send, earlier }) {
+    checkTask(values);
+    const { name, queue, task, priority, payload, overlap, missed_runs } = values;
+    // A key is compared only within one name.
+    for (const tried of earlier.map((each) => each.name).filter((each) => each !== name)) {
+      if (!(await isGone(`schedules/${tried}`))) throw createdEarlier(`the schedule ${tried}`, `schedules/${tried}`);
+    }
+    const job_template = objectText({ payload }, { queue, priority, labels: withTask({}, task) });
+    const body = objectText({ job_template }, { name, ...timingOf(values), overlap, missed_runs: { policy: missed_runs } });
+    await send("POST", "schedules", body).catch((error) => {
+      if (error.code === "idempotency-key-reused") throw createdEarlier(`the schedule ${name}`, `schedules/${name}`);
+      throw error.code === "name-taken" ? fieldError("name", `A schedule named ${name} exists. Choose another name, or edit that one.`) : error;
+    });
+    return { text: `Created ${name}.`, next: `schedules/${name}` };
+  },
+});
+
+const EDIT = defineAction("edit-schedule", {
+  ...FORM,
+  isEdit: true,
+  title: ({ name }) => `Edit ${name}`,
+  verb: "Save schedule",
+  async load({ name }) {
+    const text = await getText(`schedules/${name}`);
+    return { name, schedule: JSON.parse(text), template: members(members(text).job_template) };
+  },
   // Only what was changed is sent, so the settings that this form does not show stay as they are.
-  async function change(values) {
-    const changed = (...names) => names.some((name) => name in values && values[name] !== initial[name]);
-    const { queue, task, priority, payload, overlap, missed } = values;
-    const typed = changed("payload", "task") && payloadText(payload ?? "", task);
-    const job = objectText(changed("payload") ? { ...template, payload: typed } : template, {
-      queue: queue.trim(),
+  async submit(values, { send, subject: { name, schedule, template }, changed }) {
+    const { queue, task, priority, payload, overlap, missed_runs } = values;
+    if (changed("payload", "task")) checkTask(values);
+    const job_template = objectText(changed("payload") ? { ...template, payload } : template, {
+      queue,
       priority,
       ...(changed("task") && { labels: withTask(schedule.job_template.labels, task) }),
     });
-    const body = objectText(changed("queue", "task", "priority", "payload") ? { job_template: job } : {}, {
-      ...(changed("kind", "cron", "time_zone", "every") && timingOf(values)),
+    const body = objectText(changed("queue", "task", "priority", "payload") ? { job_template } : {}, {
+      ...(changed(...TIMING) && timingOf(values)),
       ...(changed("overlap") && { overlap }),
-      ...(changed("missed") && { missed_runs: { ...schedule.missed_runs, policy: missed } }),
+      ...(changed("missed_runs") && { missed_runs: { ...schedule.missed_runs, policy: missed_runs } }),
     });
-    await send("PATCH", `schedules/${schedule.name}`, body, { "If-Match": `"v${schedule.version}"` });
-    return `Saved ${schedule.name}.`;
-  }
+    await send("PATCH", `schedules/${name}`, body, { version: schedule.version });
+    return `Saved ${name}.`;
+  },
+});
 
-  const onInput = ({ target }) => setInputs({ ...inputs, ...Object.fromEntries(new FormData(target.form)) });
-  const field = (label, name, rest) => html`<${Field} key=${name} label=${label} name=${name} value=${initial[name]} ...${rest} />`;
-  const hasPayload = !template?.payload_ref && schedule?.job_template.target?.body == null;
-  const [title, verb, action] = schedule ? [`Edit ${schedule.name}`, "Save schedule", change] : ["New schedule", "Create schedule", create];
-  return html`
-    <${Confirm} title=${title} verb=${verb} action=${action}>
-      <${DefinedInCode} schedule=${schedule} />
-      <div class="fields" onInput=${onInput}>
-        ${!schedule && field("Name", "name", { required: true, placeholder: "daily-digest" })}
-        ${field("Repeat", "kind", { options: KINDS })}
-        ${inputs.kind === "cron" && field("Cron expression", "cron", { required: true, placeholder: "30 7 * * MON-FRI" })}
-        ${inputs.kind === "cron" && field("Time zone", "time_zone", { placeholder: "UTC", list: "zones" })}
-        ${inputs.kind === "interval" && field("Every", "every", { required: true, placeholder: "15m" })}
-      </div>
-      <datalist id="zones">${Intl.supportedValuesOf("timeZone").map((zone) => html`<option value=${zone} />`)}</datalist>
-      <${Preview} inputs=${inputs} schedule=${schedule} />
-      <${JobFields} ...${initial} hasPayload=${hasPayload} />
-      <div class="fields">
-        ${field("If a run is still active", "overlap", { options: OVERLAPS, value: initial.overlap ?? "allow" })}
-        ${field("Runs missed in an outage", "missed", { options: MISSED, value: initial.missed ?? "run_latest" })}
-      </div>
-    <//>
-  `;
-}
-
-/** The next runs of what has been typed so far, or why it is invalid. */
-function Preview({ inputs, schedule }) {
-  const { kind, cron, time_zone, every, name = schedule?.name } = inputs;
-  const [shown, show] = useState();
-  useEffect(() => {
-    let isCurrent = true;
-    async function describe() {
-      if (!(kind === "cron" ? cron : kind === "interval" && every)) return null;
-      const timing = timingOf(inputs);
-      const anchor_at = timing.every_s === schedule?.every_s ? schedule?.anchor_at : undefined;
-      const { start_at, end_at, skip_dates } = schedule ?? {};
-      const kept = { anchor_at, start_at, end_at, ...(skip_dates?.length && { skip_dates }) };
-      const { next_runs, warnings } = await post("schedules:preview", { name: name || undefined, ...timing, ...kept, count: 3 });
-      const runs = next_runs.map((at, index) => html`${index > 0 && " · "}<${Time} at=${at} withDay />`);
-      return [`Next runs, in ${viewerZone()}: `, runs.length ? runs : "none", warnings.map((text) => html`<small>⚑ ${text}</small>`)];
-    }
-    const failed = (error) => html`<span class="toned bad">${error.message}</span>`;
-    const timer = setTimeout(() => describe().catch(failed).then((result) => isCurrent && show(result)), PREVIEW_DELAY_MS);
-    return () => ((isCurrent = false), clearTimeout(timer));
-  }, [kind, cron, time_zone, every, name]);
-  return html`<p class="muted" role="status">${shown}</p>`;
-}
+const DELETE = defineAction("delete-schedule", {
+  needs: "operate",
+  title: ({ name }) => `Delete ${name}`,
+  verb: "Delete schedule",
+  look: "danger",
+  body: ({ subject }) => html`
+    <p>The schedule creates no more runs. Runs that are already due continue. This cannot be undone, so pause it if you are unsure.</p>
+    <${DefinedInCode} schedule=${subject} />
+  `,
+  async submit(_, { send, subject: { name } }) {
+    await send("DELETE", `schedules/${name}`, undefined, { isDone: () => isGone(`schedules/${name}`) });
+    return { text: `Deleted ${name}.`, next: "schedules" };
+  },
+});

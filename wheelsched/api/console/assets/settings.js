@@ -1,18 +1,27 @@
 // The dialog behind `?`: who is logged in, the theme, the shortcuts.
 
-import { prefer, send, state, update } from "./api.js";
-import { Dialog, useAction } from "./dialogs.js";
+import { prefer, state, update } from "./api.js";
+import { ActionButton, Dialog, DialogButtons } from "./dialogs.js";
+import { defineAction } from "./draft.js";
 import { LOCAL_ZONE, time } from "./format.js";
 import { Facts, Field, html } from "./parts.js";
+
+const LOG_OUT = defineAction("log-out", {
+  isImmediate: true,
+  title: "Log out",
+  verb: "Log out",
+  async submit(_, { send }) {
+    // A 401 means that this tab's login has ended already.
+    await send("DELETE", "session").catch((error) => error.status === 401 || Promise.reject(error));
+    location.replace("#/"); // the next user may not see this tenant
+    update({ session: null, isLocked: false, dialog: null, unsettled: new Map() });
+    return "Logged out.";
+  },
+});
 
 export function Settings({ sections }) {
   const { auth, name, user, scopes, queues, expires_at } = state.session;
   const hasToken = auth === "token";
-  const [logOut, error] = useAction(async () => {
-    await send("DELETE", "session");
-    update({ session: null, dialog: null });
-    return "Logged out.";
-  });
   const token = { Token: name, Scopes: scopes.join(", "), Queues: queues?.join(", "), Expires: expires_at && time(expires_at) };
   const shortcuts = [
     ...sections.map(({ letter, title }) => [`g ${letter}`, title]),
@@ -22,7 +31,7 @@ export function Settings({ sections }) {
     ["?", "This dialog"],
   ];
   return html`
-    <${Dialog} title="Settings" error=${error} buttons=${hasToken && !user && html`<button type="button" onClick=${logOut}>Log out</button>`}>
+    <${Dialog} title="Settings">
       ${hasToken && html`<${Facts} of=${token} />`}
       <div class="fields">
         <${Preference} label="Theme" name="theme" options=${{ system: "System", light: "Light", dark: "Dark" }} />
@@ -30,6 +39,7 @@ export function Settings({ sections }) {
         <${Preference} label="Shortcuts" name="shortcuts" options=${{ on: "On", off: "Off" }} />
       </div>
       <ul class="shortcuts">${shortcuts.map(([keys, what]) => html`<li><kbd>${keys}</kbd>${what}</li>`)}</ul>
+      <${DialogButtons}>${hasToken && !user && html`<${ActionButton} action=${LOG_OUT}>Log out<//>`}<//>
     <//>
   `;
 }

@@ -1,9 +1,9 @@
 // The URLs that the cluster calls: callback targets with their circuit breakers, and event sinks.
 
 import { pick, usePoll } from "../api.js";
-import { act } from "../dialogs.js";
+import { ResetBreakerButton } from "../cluster-actions.js";
 import { NONE, duration, number, relative } from "../format.js";
-import { Badge, Button, Card, Filter, Loaded, Page, Pager, Table, Time, html } from "../parts.js";
+import { Badge, Card, Filter, Loaded, Page, Pager, Table, Time, html } from "../parts.js";
 
 const PAGE_SIZE = 50;
 const BEHIND_AFTER_S = 60;
@@ -21,17 +21,12 @@ const TARGET_COLUMNS = [
   { title: "In flight", look: "number", cell: ({ in_flight }) => number(in_flight) },
   { title: "Failures", look: "number", cell: ({ failures }) => number(failures) },
   { title: "Last error", look: "rest", cell: ({ last_error }) => last_error },
-  { title: "Actions", look: "actions", cell: resetButton },
+  { title: "Actions", look: "actions", cell: (target) => html`<${ResetBreakerButton} ...${target} />` },
 ];
 
 function breaker({ state, next_probe_at }) {
   const { tone, meaning } = BREAKERS[state] ?? {};
   return html`<${Badge} tone=${tone}>${state}<//><small>${meaning} ${next_probe_at && `Next probe ${relative(next_probe_at)}.`}</small>`;
-}
-
-function resetButton({ target, state }) {
-  const reset = () => act("targets:reset", { target }, `Closed the breaker of ${target}.`);
-  return state !== "closed" && html`<${Button} needs="operate" class="small" aria-label="Reset ${target}" onClick=${reset}>Reset<//>`;
 }
 
 const SINK_COLUMNS = [

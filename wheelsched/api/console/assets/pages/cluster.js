@@ -1,11 +1,11 @@
 // Nodes and groups. A node that is alone is a cluster of one.
 
 import { useRef } from "../vendor/hooks.js";
-import { openDialog, post, state, usePoll } from "../api.js";
+import { state, usePoll } from "../api.js";
 import { Backups } from "../backups.js";
-import { Confirm, act } from "../dialogs.js";
+import { DrainButton } from "../cluster-actions.js";
 import { NONE, count, duration, number } from "../format.js";
-import { Badge, Button, Loaded, Page, Table, Time, html } from "../parts.js";
+import { Badge, Loaded, Page, Table, Time, html } from "../parts.js";
 
 export default function Cluster() {
   // Whoever drains a node waits for it.
@@ -38,7 +38,7 @@ function Body({ nodes: all, groups, promoting, risks }) {
       title: "Release",
       cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>time zones ${node.time_zone_data}</small>`}`,
     },
-    { title: "Actions", look: "actions", cell: (node) => html`<${Drain} node=${node} isAlone=${nodes.length === 1} />` },
+    { title: "Actions", look: "actions", cell: (node) => html`<${DrainButton} node=${node} isAlone=${nodes.length === 1} />` },
   ];
   return html`
     ${risks.map((risk) => html`<${Risk} ...${risk} />`)}
@@ -112,23 +112,6 @@ function drainNote(node, nodes, groups) {
   if (groups.some(needsIt)) return "keep it running: without it there is no majority";
   const isFaulty = ({ id, fault, unreached = [] }) => id !== node.id && (fault || unreached.some((peer) => peer !== node.id));
   return nodes.some(isFaulty) ? `another node has a fault; ask wheelsched cluster status --may-stop ${node.id}` : "may be stopped now";
-}
-
-function Drain({ node: { id, http, peer, leaves, state: standing }, isAlone }) {
-  if (leaves) return null; // for ever: it cannot be taken back
-  if (standing === "draining") {
-    const takeBack = () => act("cluster/nodes", { id, http, peer }, `Took ${id} back.`);
-    return html`<${Button} needs="admin" class="small" aria-label="Undrain ${id}" onClick=${takeBack}>Undrain<//>`;
-  }
-  const drain = () => post(`cluster/nodes/${id}:drain`).then(() => `${id} is draining.`);
-  const ask = () =>
-    openDialog(html`
-      <${Confirm} title="Drain ${id}" verb="Drain node" action=${drain}>
-        <p>The node hands over its leaderships, and its replicas if other nodes have room. Jobs keep running, and you can undo this.</p>
-      <//>
-    `);
-  const refusal = isAlone && "A single node cannot be drained.";
-  return html`<${Button} needs="admin" class="small" aria-label="Drain ${id}" refusal=${refusal} onClick=${ask}>Drain…<//>`;
 }
 
 // --- groups

@@ -1,17 +1,17 @@
 // One job: why it waits, where its time went, and what it carries.
 
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
-import { address, curl, href, openDialog, post, request, seesCluster, send, state, usePoll } from "../api.js";
-import { BulkButton, VERBS } from "../bulk.js";
-import { Children, CloseButton } from "../children.js";
-import { CopyJobButton, isCeleryMessage } from "../copy.js";
-import { Confirm } from "../dialogs.js";
+import { address, curl, getRaw, href, seesCluster, state, usePoll } from "../api.js";
+import { Children } from "../children.js";
+import { isCeleryMessage } from "../copy.js";
+import { RetryTasksButton } from "../flow-actions.js";
 import { FlowGraph } from "../flow-graph.js";
-import { NONE, count, duration, errorText, fromInput, number, relative, secondsBetween } from "../format.js";
-import { spaced, time, toInput, viewerZone } from "../format.js";
+import { NONE, count, duration, errorText, number, relative, secondsBetween } from "../format.js";
+import { spaced, time } from "../format.js";
+import { JobActions } from "../job-actions.js";
 import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
-import { Badge, Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
+import { Badge, Card, Copy, Facts, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { waitsForChildren } from "./jobs.js";
 
@@ -31,7 +31,7 @@ export default function Job({ name: id }) {
   const heading = job && html`<bdi>${job.labels.task || job.queue}</bdi> <${Status} of=${job.status} /> ${retried}<small>${age(job, waiting)}</small>`;
   const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
   return html`
-    <${Page} title=${job?.labels.task || "Job"} heading=${heading} note=${note} actions=${job && html`<${Actions} job=${job} />`}>
+    <${Page} title=${job?.labels.task || "Job"} heading=${heading} note=${note} actions=${job && html`<${JobActions} job=${job} />`}>
       <${Loaded} poll=${poll}>${(data) => html`<${Body} ...${data} />`}<//>
     <//>
   `;
@@ -56,51 +56,6 @@ function age(job, { since }) {
   if (job.finished_at) return relative(job.finished_at);
   const seconds = Math.round(secondsBetween(since, state.now));
   return since && seconds > 0 && `for ${duration(seconds)}`;
-}
-
-function Actions({ job }) {
-  const { job_id, queue, status } = job;
-  const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
-  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren(job));
-  const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
-  const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
-  const selection = { job_ids: [job_id], ...(finished && { finished }) };
-  const reschedule = () => openDialog(html`<${Reschedule} job=${job} />`);
-  return html`
-    ${job.close_by && html`<${CloseButton} id=${job_id} />`}
-    ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
-    ${job.tasks && status === "DEAD" && html`<${CancelDeadFlowButton} id=${job_id} />`}
-    <${CopyJobButton} job=${job} />
-    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
-  `;
-}
-
-function CancelDeadFlowButton({ id }) {
-  async function cancel() {
-    await send("DELETE", `jobs/${id}`);
-    return "Cancelled the flow.";
-  }
-  const text = "A redrive of dead letters will then skip this flow and its tasks. You can still retry its tasks from this page.";
-  const ask = () => openDialog(html`<${Confirm} title="Cancel this flow" verb="Cancel the flow" action=${cancel}><p>${text}</p><//>`);
-  return html`<${Button} needs="produce" onClick=${ask}>Cancel flow…<//>`;
-}
-
-function Reschedule({ job }) {
-  const [chosen, choose] = useState(toInput(job.run_at));
-  const runAt = fromInput(chosen);
-  async function save() {
-    // With the version, the node rejects the change if somebody else has changed the job since this form was opened.
-    const { fire_at } = await send("PATCH", `jobs/${job.job_id}`, { run_at: runAt }, { "If-Match": `"v${job.version}"` });
-    return `Rescheduled for ${time(fire_at)}.`;
-  }
-  const hint =
-    runAt && (secondsBetween(state.now, runAt) > 0 ? `That is ${relative(runAt)}.` : "That has passed, so the job is due at once.");
-  return html`
-    <${Confirm} title="Reschedule the job" verb="Reschedule" action=${save} disabled=${!runAt || chosen === toInput(job.run_at)}>
-      <p>It is now due at <${Time} at=${job.fire_at} withDay /> (${relative(job.fire_at)}). Times are in ${viewerZone()}.</p>
-      <${Field} label="Run at" type="datetime-local" required value=${toInput(job.run_at)} hint=${hint} onInput=${({ target }) => choose(target.value)} />
-    <//>
-  `;
 }
 
 function Body({ job, waiting, events, attempts }) {
@@ -253,7 +208,7 @@ function Payload({ job }) {
 function Bytes({ title, job, part, blob }) {
   const [{ text, error }, setResult] = useState({});
   const shown = useMemo(() => text && indented(text), [text]);
-  const read = () => request("GET", `jobs/${job.job_id}/${part}`).then((response) => response.blob());
+  const read = () => getRaw(`jobs/${job.job_id}/${part}`).then((response) => response.blob());
   const fail = (error) => setResult({ text, error });
   useEffect(() => {
     if (!blob) read().then(async (bytes) => setResult({ text: await bytes.text() }), fail);
@@ -306,13 +261,6 @@ function Details({ job }) {
 const CONDITIONS = { ended: " (any outcome)", failed: " (on failure)" };
 
 function Tasks({ flow }) {
-  function clear(task) {
-    const open = () => openDialog(html`<${Clear} flow=${flow} task=${task} />`);
-    const label = `Retry ${task ?? "failed tasks"}`;
-    const refusal = flow.status === "SCHEDULED" && "The flow has not started.";
-    const text = task ? "Retry" : label;
-    return html`<${Button} needs="operate" class="small" aria-label=${label} refusal=${refusal} onClick=${open}>${text}…<//>`;
-  }
   const columns = [
     { title: "Task", cell: ({ name }) => html`<strong>${name}</strong>` },
     { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
@@ -323,27 +271,8 @@ function Tasks({ flow }) {
     { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
     { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
     { title: "Took", look: "number", cell: ({ started_at, finished_at }) => took(started_at, finished_at) },
-    { title: "Actions", look: "actions", cell: ({ name }) => clear(name) },
+    { title: "Actions", look: "actions", cell: ({ name }) => html`<${RetryTasksButton} flow=${flow} task=${name} />` },
   ];
   const rows = Object.entries(flow.tasks).map(([name, task]) => ({ name, ...task }));
-  return html`<${Card} title="Tasks" actions=${clear()}><${Table} label="Tasks" columns=${columns} rows=${rows} rowKey="name" /><//>`;
-}
-
-function Clear({ flow, task }) {
-  async function clear({ only }) {
-    await post(`jobs/${flow.job_id}:clear`, task ? { tasks: [task], following: !only } : {});
-    return "Cleared.";
-  }
-  return html`
-    <${Confirm} title="Retry ${task ?? "failed tasks"}" verb="Run again" action=${clear}>
-      <p>A task that has not succeeded continues as the same job, with the same idempotency key.</p>
-      ${
-        task &&
-        html`
-        <p>A task that has succeeded repeats its work, with a new key.</p>
-        <${Field} label="Tasks to run" name="only" options=${{ "": `${task} and its dependents`, only: `only ${task}` }} />
-      `
-      }
-    <//>
-  `;
+  return html`<${Card} title="Tasks" actions=${html`<${RetryTasksButton} flow=${flow} />`}><${Table} label="Tasks" columns=${columns} rows=${rows} rowKey="name" /><//>`;
 }

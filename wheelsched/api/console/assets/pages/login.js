@@ -1,33 +1,66 @@
 // The token goes to the node once and comes back as a cookie that no script can read.
 
-import { get, href, post, update } from "../api.js";
-import { useAction } from "../dialogs.js";
-import { Command, Field, Page, Problem, html, submitting } from "../parts.js";
+import { useEffect, useState } from "../vendor/hooks.js";
+import { enter, get, state } from "../api.js";
+import { ActionForm } from "../dialogs.js";
+import { defineAction, fieldError } from "../draft.js";
+import { Command, Page, html } from "../parts.js";
+
+const LOG_IN = defineAction("log-in", {
+  title: "Log in",
+  verb: "Log in",
+  fields: () => ({ token: { label: "Token", type: "password", autocomplete: "current-password", placeholder: "wst_…", required: true } }),
+  body: (_, fields) => fields(),
+  async submit({ token }, { send }) {
+    await send("POST", "session", { token }, { isVolatile: true }).catch(explain("This token is unknown, expired or revoked."));
+    const session = await get("session").catch(explain("The browser did not keep the cookie. Open the console over HTTPS."));
+    enter(session);
+    return `Logged in as ${session.name}.`;
+  },
+});
+
+const explain = (message) => (error) => {
+  throw error.status === 401 ? fieldError("token", message) : error;
+};
+
+const who = ({ name, tenant }) => `${name} · ${tenant ?? "all tenants"}`;
 
 export default function Login() {
-  const [logIn, error] = useAction(async ({ token }) => {
-    await post("session", { token }).catch(explain("This token is unknown, expired or revoked."));
-    const session = await get("session").catch(explain("The browser did not keep the cookie. Open the console over HTTPS."));
-    // The overview is closed to a token that is good for some queues alone.
-    if (session.queues && !location.hash) location.replace(href("queues"));
-    update({ session });
-    return `Logged in as ${session.name}.`;
-  });
+  const note = "Log in with an API token. The session lasts 12 hours.";
   return html`
-    <form class="card stack login" onSubmit=${submitting(logIn)}>
-      <${Page} title="Log in" note="Log in with an API token. The session lasts 12 hours.">
-        <${Field} label="Token" name="token" type="password" autocomplete="current-password" placeholder="wst_…" required />
-        <${Problem} error=${error} />
-        <button class="primary">Log in</button>
+    <div class="card stack login">
+      <${Page} title="Log in" note=${note}>
+        ${state.isLocked && html`<${EndedLogin} />`}
+        <${ActionForm} action=${LOG_IN} />
         <div>
           <small>An administrator can create a token for you:</small>
           <${Command} text="wheelsched tokens create ada --scope read --scope operate --scope produce" />
         </div>
       <//>
-    </form>
+    </div>
   `;
 }
 
-const explain = (message) => (error) => {
-  throw error.status === 401 ? Object.assign(error, { message }) : error;
-};
+/** Says why this tab has stopped, and offers the login that another tab has made. */
+function EndedLogin() {
+  const [current, setCurrent] = useState();
+  useEffect(() => {
+    const look = () => get("session").then(setCurrent, () => setCurrent(null));
+    look();
+    addEventListener("focus", look);
+    return () => removeEventListener("focus", look);
+  }, []);
+  return html`
+    <div class="notice warn" role="alert">
+      <strong>The login of ${who(state.session)} has ended</strong>
+      <p>Log in to the same tenant to continue with what you have typed.</p>
+      ${
+        current &&
+        html`
+        <p>This browser is now logged in as ${who(current)}, and all its tabs share one login.</p>
+        <div class="row"><button type="button" onClick=${() => enter(current)}>Continue as ${current.name}</button></div>
+      `
+      }
+    </div>
+  `;
+}

@@ -2,7 +2,7 @@
 
 import { useState } from "../vendor/hooks.js";
 import { get, href, pick, usePoll } from "../api.js";
-import { PauseButton, pauseText } from "../dialogs.js";
+import { PauseButton, pauseText } from "../pause.js";
 import { count, duration, number, spaced, sum } from "../format.js";
 import { MaintenanceButtons } from "../maintenance.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";

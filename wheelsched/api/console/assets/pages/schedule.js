@@ -1,40 +1,22 @@
 // One schedule: what ran, what did not and why, and what comes next.
 
-import { useEffect, useState } from "../vendor/hooks.js";
-import { openDialog, pick, post, state, usePoll } from "../api.js";
-import { Confirm, PauseButton, pauseText } from "../dialogs.js";
-import { count, duration, errorText, fromInput, number, spaced, toInput, viewerZone } from "../format.js";
-import {
-  Badge,
-  Button,
-  Card,
-  Facts,
-  Field,
-  JobLink,
-  Loaded,
-  Page,
-  Pager,
-  Problem,
-  QueueLink,
-  Status,
-  Table,
-  TaskLink,
-  Time,
-  html,
-} from "../parts.js";
+import { dryRun, pick, usePoll } from "../api.js";
+import { count, duration, errorText, number, spaced, viewerZone } from "../format.js";
+import { Badge, Card, Facts, JobLink, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
+import { PauseButton, pauseText } from "../pause.js";
 import { DeleteScheduleButton, EditScheduleButton } from "../schedule-form.js";
+import { BackfillButton, RunScheduleButton } from "../schedule-runs.js";
 import { reading, skipText } from "./schedules.js";
 
 const RUNS_SHOWN = 20;
-const DAY_MS = 86_400_000;
 
 export default function Schedule({ name, query }) {
   const poll = usePoll((get) => load(get, name, query), 10);
   const schedule = poll.data?.schedule;
   const note = schedule && `${schedule.words}${schedule.time_zone ? `, in ${schedule.time_zone}` : ""}`;
   const actions = html`
-    <${Button} needs="produce" onClick=${() => openDialog(html`<${RunNow} name=${name} />`)}>Run now<//>
-    <${Button} needs="operate" onClick=${() => openDialog(html`<${Backfill} name=${name} />`)}>Backfill<//>
+    <${RunScheduleButton} name=${name} />
+    <${BackfillButton} name=${name} />
     <${PauseButton} kind="schedule" of=${schedule} />
     <${EditScheduleButton} name=${name} />
     <${DeleteScheduleButton} schedule=${schedule} />
@@ -49,7 +31,7 @@ async function load(get, name, query) {
   if (!next_runs.length) return { schedule, runs, upcoming: schedule };
   // From the occurrence that waits: one before it may have been run or cancelled ahead of its time.
   const after = new Date(Date.parse(next_runs[0]) - 1);
-  const upcoming = await post("schedules:preview", {
+  const upcoming = await dryRun("schedules:preview", {
     name,
     cron,
     time_zone,
@@ -130,39 +112,4 @@ function Upcoming({ zone, next_runs, next_runs_local }) {
     zone !== viewerZone() && { title: `Your time (${viewerZone()})`, cell: (index) => html`<${Time} at=${next_runs[index]} withDay />` },
   ];
   return html`<${Table} label="Next runs" columns=${columns.filter(Boolean)} rows=${[...next_runs.keys()]} />`;
-}
-
-function RunNow({ name }) {
-  const run = () => post(`schedules/${name}/runs`).then(() => `Started a run of ${name}.`);
-  return html`<${Confirm} title="Run ${name} now" verb="Start a run" action=${run}><p>This starts an extra run. The schedule does not change.</p><//>`;
-}
-
-function Backfill({ name }) {
-  const path = `schedules/${name}:backfill`;
-  const [inputs, setInputs] = useState({ from: toInput(state.now - DAY_MS), to: toInput(state.now) });
-  const [dryRun, setDryRun] = useState({});
-  const range = { from: fromInput(inputs.from), to: fromInput(inputs.to) };
-  useEffect(() => {
-    if (!range.from || !range.to) return;
-    let isCurrent = true;
-    const show = (outcome) => isCurrent && setDryRun({ inputs, ...outcome });
-    post(path, { ...range, dry_run: true }).then(show, (error) => show({ error }));
-    return () => (isCurrent = false);
-  }, [inputs]);
-
-  const { created, existing, skipped, error } = dryRun.inputs === inputs ? dryRun : {};
-  const leftOut = skipped ? `, ${number(skipped)} would be skipped (overlap or shadow)` : "";
-  const backfill = () => post(path, range).then((made) => `Made ${count(made.created, "run")} of ${name}.`);
-  const onInput = ({ target }) => setInputs({ ...inputs, [target.name]: target.value });
-  return html`
-    <${Confirm} title="Backfill ${name}" verb="Make ${created ? count(created, "run") : "runs"}" action=${backfill} disabled=${!created}>
-      <p>Creates the missing runs for a time range. Times in ${viewerZone()}.</p>
-      <div class="fields" onInput=${onInput}>
-        <${Field} label="From" name="from" type="datetime-local" value=${inputs.from} />
-        <${Field} label="To" name="to" type="datetime-local" value=${inputs.to} />
-      </div>
-      <p role="status">${created >= 0 && `This would create ${count(created, "run")}, ${count(existing, "exists", "exist")}${leftOut}.`}</p>
-      <${Problem} error=${error} />
-    <//>
-  `;
 }

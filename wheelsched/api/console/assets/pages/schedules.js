@@ -1,7 +1,7 @@
 // All schedules: when each runs, next and of late.
 
 import { href, pick, usePoll } from "../api.js";
-import { PauseButton, pauseText } from "../dialogs.js";
+import { PauseButton, pauseText } from "../pause.js";
 import { NONE, clock, day, relative, spaced, time, viewerZone } from "../format.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, STATUS_TONES, ScheduleLink, Table, Time, html } from "../parts.js";
 import { NewScheduleButton } from "../schedule-form.js";

@@ -1,0 +1,60 @@
+// The buttons of a job's page.
+
+import { get, state } from "./api.js";
+import { BulkButton, VERBS } from "./bulk.js";
+import { CopyJobButton } from "./copy.js";
+import { ActionButton } from "./dialogs.js";
+import { defineAction } from "./draft.js";
+import { CancelFlowButton } from "./flow-actions.js";
+import { fromInput, relative, secondsBetween, time, viewerZone } from "./format.js";
+import { instantField } from "./inputs.js";
+import { waitsForChildren } from "./pages/jobs.js";
+import { Time, html } from "./parts.js";
+
+export function JobActions({ job }) {
+  const { job_id, queue, status } = job;
+  const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
+  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren(job));
+  const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
+  const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
+  const selection = { job_ids: [job_id], ...(finished && { finished }) };
+  return html`
+    ${job.close_by && html`<${ActionButton} action=${CLOSE} subject=${job}>Close…<//>`}
+    ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${ActionButton} action=${RESCHEDULE} subject=${job}>Reschedule…<//>`}
+    ${job.tasks && status === "DEAD" && html`<${CancelFlowButton} flow=${job} />`}
+    <${CopyJobButton} job=${job} />
+    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
+  `;
+}
+
+const CLOSE = defineAction("close-parent", {
+  needs: "produce",
+  title: "Close the parent",
+  verb: "Close parent",
+  body: () => html`<p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>`,
+  submit: (_, { send, subject }) => send("POST", `jobs/${subject.job_id}:close`, {}).then(() => "Closed the parent."),
+});
+
+const loadJob = ({ job_id }) => get(`jobs/${job_id}`);
+
+function whenText({ texts }) {
+  const runAt = fromInput(texts.run_at);
+  return runAt && (secondsBetween(state.now, runAt) > 0 ? `That is ${relative(runAt)}.` : "That has passed, so the job is due at once.");
+}
+
+const RESCHEDULE = defineAction("reschedule-job", {
+  needs: "produce",
+  isEdit: true,
+  title: "Reschedule the job",
+  verb: "Reschedule",
+  load: loadJob,
+  fields: (job) => ({ run_at: { label: "Run at", ...instantField(job.run_at), hint: whenText } }),
+  body: ({ subject: { fire_at } }, fields) => html`
+    <p>It is now due at <${Time} at=${fire_at} withDay /> (${relative(fire_at)}). Times are in ${viewerZone()}.</p>
+    ${fields()}
+  `,
+  async submit({ run_at }, { send, subject: { job_id, version } }) {
+    const { fire_at } = await send("PATCH", `jobs/${job_id}`, { run_at }, { version });
+    return `Rescheduled for ${time(fire_at)}.`;
+  },
+});
