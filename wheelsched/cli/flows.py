@@ -49,9 +49,17 @@ def _with_numbers(options: dict[str, Any]) -> dict[str, Any]:
     for name, value in options.items():
         if name in ("retry", "timing") and isinstance(value, dict):
             found[name] = _with_numbers(value)
-        elif name.endswith(("_s", "_attempts")) and isinstance(value, str) and _YAML_NUMBER.fullmatch(value):
-            found[name] = (float if "." in value else int)(value.replace("_", ""))
+        elif name == "delays_s" and isinstance(value, list):
+            found[name] = [_as_number(delay) for delay in value]
+        elif name.endswith(("_s", "_attempts")) or name == "factor":
+            found[name] = _as_number(value)
     return found
+
+
+def _as_number(value: Any) -> Any:
+    if isinstance(value, str) and _YAML_NUMBER.fullmatch(value):
+        return (float if "." in value else int)(value.replace("_", ""))
+    return value
 
 
 def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) -> Tasks | None:

@@ -20,6 +20,7 @@ from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import to_rfc_3339
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.retry_policies import CURVE_FIELDS
 from wheelsched.core.schemas.enums import PriorityName
 from wheelsched.core.text_files import TextFileReadError, read_text
 from wheelsched.core.urls import DEFAULT_URL
@@ -172,7 +173,24 @@ def remote_options(command: F) -> F:
 
 
 PRIORITIES: Final = get_args(PriorityName)
-_RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s", "for_s")
+_RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s", "for_s", *CURVE_FIELDS)
+
+
+def _delays_of(ctx: click.Context, param: click.Parameter, value: str | None) -> list[float] | None:
+    return None if value is None else [DURATION.convert(text.strip(), param, ctx) for text in value.split(",")]
+
+
+def retry_curve_options(command: F) -> F:
+    """Add the options for a retry policy's `delays_s`, `factor` and `jitter`."""
+    delays_help = "The exact wait before each retry, such as 5s,1m,15m. This also sets the attempts, unless you give them."
+    jitter_help = "Make each wait random, up to its full length. That is the default, except with --retry-delays."
+    for option in (
+        click.option("--backoff-jitter/--no-backoff-jitter", "jitter", default=None, help=jitter_help),
+        click.option("--backoff-factor", "factor", type=float, help="How much the wait grows with each retry. The default is 2."),
+        click.option("--retry-delays", "delays_s", metavar="DURATION,...", callback=_delays_of, help=delays_help),
+    ):
+        command = option(command)
+    return command
 
 
 def work_options(command: F) -> F:
@@ -185,8 +203,9 @@ def work_options(command: F) -> F:
             click.option("--priority", type=click.Choice(PRIORITIES), help="The job's priority within its queue."),
             click.option("--max-attempts", type=click.IntRange(1, 100), help="The number of attempts before the job becomes DEAD."),
             click.option("--retry-for", "for_s", type=DURATION, help="Retry for this long, instead of up to --max-attempts."),
-            click.option("--backoff", "initial_backoff_s", type=DURATION, help="The longest wait before the first retry. It then doubles."),
+            click.option("--backoff", "initial_backoff_s", type=DURATION, help="The longest wait before the first retry. It then grows."),
             click.option("--max-backoff", "max_backoff_s", type=DURATION, help="The longest wait before any retry."),
+            retry_curve_options,
             click.option("--timeout", "timeout_s", type=DURATION, help="How long one attempt may run."),
             click.option("--retention", "retention_s", type=DURATION, help="Keep the finished job this long, unless it is DEAD."),
             click.option("--dead-retention", "dead_retention_s", type=DURATION, help="Keep the job this long as a dead letter."),

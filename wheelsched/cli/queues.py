@@ -14,12 +14,13 @@ import click
 from wheelsched.cli.batch_requests import each
 from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, limit_option, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, limit_option, remote_options, retry_curve_options
 from wheelsched.cli.output import print_notice
 from wheelsched.cli.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.retry_policies import CURVE_FIELDS
 from wheelsched.core.schemas.declarations import DeclaredField
 from wheelsched.core.schemas.queues import QueuePut
 
@@ -219,6 +220,7 @@ def change_parsing(setting: DeclaredField) -> dict[str, Any]:
 @queues.command("set")
 @click.argument("queue")
 @setting_options(QueuePut, change_parsing)
+@retry_curve_options
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
@@ -229,9 +231,14 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
       wheelsched queues set mail --max-concurrency 20 --lease 30s
       wheelsched queues set mail --rate 30/m --burst 1
       wheelsched queues set mail --rate none
+      wheelsched queues set mail --retry-delays 5s,1m,15m
       wheelsched queues set mail --reset
     """
     changes: dict[str, Any] = {name: None if value == "none" else value for name, value in given.items() if value is not None}
+    if curve := {name: changes.pop(name) for name in CURVE_FIELDS if name in changes}:
+        if given["retry"] == "none":
+            raise click.UsageError("--retry none removes the policy, so it cannot be combined with options for its delays")
+        changes["retry"] = changes.get("retry", {}) | curve
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
@@ -243,6 +250,8 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
 
 
 def _told(value: Any) -> str:
+    if isinstance(value, dict) and not value.keys().isdisjoint(CURVE_FIELDS):
+        return json.dumps(value)
     if isinstance(value, dict):
         return "/".join(map(str, value.values()))
     if isinstance(value, list):

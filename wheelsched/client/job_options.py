@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from operator import attrgetter
 from typing import Any, Final, TypedDict
@@ -21,15 +21,22 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         max_attempts: The total number of attempts, including the first. The default is 6.
-        initial_backoff_s: The longest wait before the first retry. The limit doubles with each retry. The default is 10.
-        max_backoff_s: The longest wait before any retry. The default is 600.
+        initial_backoff_s: The longest wait before the first retry. The limit grows with each retry. The default is 10.
+        max_backoff_s: The longest wait before any retry. The default is 600, but there is none with `jitter=False`.
         for_s: Retry for this long after the first attempt starts, however many attempts that takes. It replaces `max_attempts`.
+        delays_s: The exact wait before each retry, instead of the backoffs and `factor`. It has up to 99 items. The job gets one attempt
+            more than that, unless you give `max_attempts` or `for_s`, and then the last wait repeats.
+        factor: How much the wait grows with each retry, from 1 to 100. The default is 2.
+        jitter: Whether each wait is random, between 0 and its full length. The default is True, or False with `delays_s`.
     """
 
     max_attempts: int | None = None
     initial_backoff_s: Seconds | None = None
     max_backoff_s: Seconds | None = None
     for_s: Seconds | None = None
+    delays_s: Sequence[Seconds] | None = None
+    factor: float | None = None
+    jitter: bool | None = None
 
 
 class WorkOptions(TypedDict, total=False):
@@ -255,9 +262,9 @@ def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
     if (window_s := body.pop("window_s", None)) is not None:
         body["timing"] = {"class": "flexible", "window_s": window_s} if window_s else {"class": "precise"}
     if isinstance(retry := body.get("retry"), RetryPolicy):
-        body["retry"] = given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__})
+        body["retry"] = _with_delay_list(given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__}))
     elif isinstance(retry, Mapping):
-        body["retry"] = in_seconds(retry)
+        body["retry"] = _with_delay_list(in_seconds(retry))
     if "tasks" in body:
         try:
             tasks = body["tasks"].items()
@@ -265,6 +272,13 @@ def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
             raise wrong_argument(error, "tasks must be a mapping", body["tasks"], 'write tasks={"charge": {}}') from None
         body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in tasks}))
     return body
+
+
+def _with_delay_list(policy: dict[str, Any]) -> dict[str, Any]:
+    """Turn a policy's `delays_s` into a list of seconds, in place. A value of another type is left for the validation to reject."""
+    if "delays_s" in policy and isinstance(delays := policy["delays_s"], Sequence) and not isinstance(delays, str | bytes):
+        policy["delays_s"] = [seconds(delay) for delay in delays]
+    return policy
 
 
 def _task(task: Mapping[str, Any]) -> msgspec.Raw:

@@ -31,6 +31,7 @@ from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
 from wheelsched.core.own_labels import with_own_labels
+from wheelsched.core.retry_policies import merge_into_job_retry
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
 
@@ -233,11 +234,8 @@ class _Current(msgspec.Struct):
                 del kept["timing"]
             fresh = work_of({name: value for name, value in named.items() if name not in ("payload", "labels")})
             if "retry" in fresh:
-                policy = decoded(self.job_template.get("retry", b"{}"), dict[str, msgspec.Raw])
-                if fresh["retry"].keys() & {"max_attempts", "for_s"}:  # either takes the place of the other
-                    policy.pop("max_attempts", None)
-                    policy.pop("for_s", None)
-                fresh["retry"] = _raw({**policy, **fresh["retry"]})
+                policy = decoded(self.job_template.get("retry", b"{}"), dict[str, Any])
+                fresh["retry"] = _raw(merge_into_job_retry(policy, fresh["retry"]))
             if "labels" in named:
                 labels = with_own_labels(named["labels"] or {}, decoded(self.job_template.get("labels", b"{}"), dict[str, str]))
                 fresh["labels"] = {name: text for name, text in labels.items() if text is not None}  # None removes a kept label

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from wheelsched.core.limits import MAX_BACKOFF_S_DEFAULT
+
 # These describe delays that grow, so a list of delays excludes them.
 GROWTH_FIELDS: Final = ("initial_backoff_s", "max_backoff_s", "factor")
 # A policy with one of these needs the data format `CURVES_SINCE`.
@@ -29,3 +31,14 @@ def merge_retry(current: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[
         replaced.append("delays_s")
     merged = {**current, **dict.fromkeys(replaced), **changes}
     return {name: value for name, value in merged.items() if value is not None}
+
+
+def merge_into_job_retry(current: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `changes` to the policy of a job or a template, which shows the default `max_backoff_s` as if it had been given.
+
+    That default must not limit delays that become exact.
+    """
+    default_max_s = max(MAX_BACKOFF_S_DEFAULT, current.get("initial_backoff_s", 0))
+    if changes.get("jitter") is False and current.get("jitter", True) and current.get("max_backoff_s") == default_max_s:
+        changes = {"max_backoff_s": None, **changes}
+    return merge_retry(current, changes)

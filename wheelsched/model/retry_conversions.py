@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 
 from wheelsched.core.instants import to_ms, to_seconds
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
-from wheelsched.core.retry_policies import merge_retry
+from wheelsched.core.retry_policies import merge_into_job_retry
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.jobs import Retry, RetryInfo, check_retry
 from wheelsched.core.schemas.problem import Fault, refuse
@@ -36,7 +36,7 @@ def patched_retry(spec: JobSpec, changes: Retry) -> RetryDefault | None:
     current = msgspec.to_builtins(job_retry(spec))
     if changes.max_backoff_s is UNSET and given(changes.initial_backoff_s, 0) > current.get("max_backoff_s", 0):
         current.pop("max_backoff_s", None)
-    merged = Retry(**merge_retry(current, msgspec.to_builtins(changes)))
+    merged = Retry(**merge_into_job_retry(current, msgspec.to_builtins(changes)))
     faults: list[Fault] = []
     check_retry(merged, faults)
     if faults:

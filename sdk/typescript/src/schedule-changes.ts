@@ -5,6 +5,8 @@ import { NAME_LABEL } from "./job-names.js";
 
 type Fields = Record<string, unknown>;
 
+const MAX_BACKOFF_S_DEFAULT = 600;
+
 /** Returns the template `current` with `changes` applied. `name` is the job's new name, if it gets one. */
 export function mergeTemplate(current: api.JobTemplateInfo, changes: object, name: string | undefined): Fields {
   const given = withoutUndefined(changes);
@@ -14,15 +16,22 @@ export function mergeTemplate(current: api.JobTemplateInfo, changes: object, nam
   // A callback's timeout is shown on both the template and its target, and the server rejects two different values.
   if ("timeoutS" in given && kept.target) kept.target = { ...kept.target, timeoutS: undefined };
   if ((given.target as Fields | undefined)?.timeoutS !== undefined) remove(kept, "timeoutS");
-  if (given.retry) {
-    const retry = withoutUndefined(given.retry);
-    const policy: Fields = { ...current.retry };
-    if ("maxAttempts" in retry || "forS" in retry) remove(policy, "maxAttempts", "forS");
-    given.retry = { ...policy, ...retry };
-  }
+  if (given.retry) given.retry = mergeRetry(current.retry ?? {}, withoutUndefined(given.retry));
   const labels = "labels" in given ? { ...ownLabels(current.labels), ...(given.labels as Fields) } : current.labels;
   const merged = { ...kept, ...given, labels: name === undefined ? labels : { ...labels, [NAME_LABEL]: name } };
   return Object.fromEntries(Object.entries(merged).filter(([, value]) => value !== null)); // An omitted field has its default.
+}
+
+/** Returns a policy with `changes` applied, and without the fields that they replace. A list of delays replaces all of them. */
+function mergeRetry(current: Partial<api.RetryInfo>, changes: Fields): Fields {
+  if (changes.delaysS) return changes;
+  const kept: Fields = { ...current };
+  if ("maxAttempts" in changes || "forS" in changes) remove(kept, "maxAttempts", "forS");
+  if ("initialBackoffS" in changes || "maxBackoffS" in changes || "factor" in changes) remove(kept, "delaysS");
+  // A template shows the default maximum as if it had been given, and that must not limit delays that become exact.
+  const hasDefaultMax = current.jitter !== false && current.maxBackoffS === Math.max(MAX_BACKOFF_S_DEFAULT, current.initialBackoffS ?? 0);
+  if (changes.jitter === false && hasDefaultMax) remove(kept, "maxBackoffS");
+  return { ...kept, ...changes };
 }
 
 export function withoutUndefined(fields: object): Fields {

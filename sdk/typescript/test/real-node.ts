@@ -170,6 +170,19 @@ test("update changes only the given parts of a schedule", async () => {
   await client.schedules.delete("kept");
 });
 
+test("update switches a schedule between listed and growing retry delays", async () => {
+  await client.schedules.put("retried", { cron: "@yearly", jobTemplate: { queue: "retried", retry: { maxAttempts: 2 } } });
+  for (const [retry, expected] of [
+    [{ jitter: false }, { maxAttempts: 2, initialBackoffS: 10, jitter: false }],
+    [{ delaysS: [5, 60, 900] }, { maxAttempts: 4, delaysS: [5, 60, 900] }],
+    [{ maxAttempts: 9 }, { maxAttempts: 9, delaysS: [5, 60, 900] }],
+    [{ factor: 3 }, { maxAttempts: 9, initialBackoffS: 10, maxBackoffS: 600, factor: 3 }],
+  ] as const) {
+    assert.deepEqual((await client.schedules.update("retried", { jobTemplate: { retry } })).jobTemplate.retry, expected);
+  }
+  await client.schedules.delete("retried");
+});
+
 test("a queue is configured, paused and resumed, and any other endpoint can be called", async () => {
   assert.equal((await client.queues.put("limited", { ratePerS: 5 })).settings.ratePerS, 5);
   assert.equal((await client.queues.pause("limited")).paused, true);

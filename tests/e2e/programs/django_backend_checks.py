@@ -361,6 +361,7 @@ class Checks(SimpleTestCase):
             ({"retry": {"max_atempts": 3}}, "did you mean max_attempts"),
             ({"retry": {"max_attempts": 0}}, "max_attempts"),
             ({"retry": 3}, "retry"),
+            ({"retry": {"delays_s": [5], "factor": 2}}, "cannot be combined"),
             ({"timeout_s": "5"}, "timeout_s"),
             ({"timeout_s": -1}, "timeout_s"),
         ):
@@ -368,7 +369,8 @@ class Checks(SimpleTestCase):
             self.assertRegex(warning, f"W006.*{problem}")
 
     def test_valid_options_pass(self):
-        for retry in ({"max_attempts": 3, "initial_backoff_s": timedelta(seconds=1)}, RetryPolicy(max_attempts=3), None):
+        listed = {"delays_s": (5, timedelta(minutes=1))}
+        for retry in ({"max_attempts": 3, "initial_backoff_s": timedelta(seconds=1)}, RetryPolicy(max_attempts=3), listed, None):
             options = {"retry": retry, "timeout_s": timedelta(minutes=1), "processes": True, "outbox": True}
             self.assertEqual(self.warnings_of(default=OURS | {"QUEUES": ["default"], "OPTIONS": options}), [])
 

@@ -1,12 +1,16 @@
 """`retry.delays_s`, `retry.factor` and `retry.jitter`, from the request to the time of each retry."""
 
+from datetime import timedelta
+
 import pytest
 
 from tests.harness.checks import check_rows
 from tests.harness.cluster import open_test_cluster
 from tests.harness.node import open_test_node
 from tests.support.retry_delays import measure_delays_s
+from wheelsched.client import RetryPolicy
 from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.worker import App, current_job
 
 pytestmark = pytest.mark.slow
 
@@ -116,11 +120,15 @@ async def test_a_job_takes_all_or_nothing_of_its_queues_policy(node):
         ({"jitter": False}, {"initial_backoff_s": 900}, {"max_attempts": 6, "initial_backoff_s": 900, "jitter": False}),
         ({"max_backoff_s": 50}, {"factor": 3}, {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 50, "factor": 3}),
         ({"max_backoff_s": 5}, {"factor": 3}, {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 5, "factor": 3}),
+        ({"max_attempts": 9}, {"jitter": False}, {"max_attempts": 9, "initial_backoff_s": 10, "jitter": False}),
+        ({"max_backoff_s": 50}, {"jitter": False}, {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 50, "jitter": False}),
     ],
 )
 async def test_an_update_keeps_the_fields_that_it_does_not_replace(node, before, changes, after):
     job = await node.client.jobs.create("q", delay_s=60, retry=before)
     assert (await node.client.jobs.set(job.job_id, retry=changes)).retry == after
+    await node.client.schedules.put("s", "q", every_s=60, retry=before)
+    assert (await node.client.schedules.set("s", retry=changes)).retry == after
 
 
 @pytest.mark.parametrize(
@@ -156,6 +164,46 @@ async def test_an_invalid_policy_stores_nothing(node, retry, text):
             await request
     assert [queue.name for queue in (await client.queues.list()).items] == ["other"]
     assert (await client.jobs.get(job.job_id)).version == job.version
+    with pytest.raises(ValueError, match=text):
+        App().task("q", retry=retry)
+
+
+@pytest.mark.parametrize("source", ["call", "plain job", "job of format 7"])
+@pytest.mark.parametrize(
+    ("retry", "delays_s"),
+    [
+        (RetryPolicy(delays_s=(5, timedelta(hours=2))), [5, 7200]),
+        ({"delays_s": range(1, 6)}, [1, 2, 3, 4, 5]),
+        (RetryPolicy(max_attempts=4, initial_backoff_s=100, factor=3, jitter=False), [100, 300, 900]),
+    ],
+)
+async def test_a_functions_policy_applies_however_its_job_was_created(node, source, retry, delays_s):
+    app, limits = App(), []
+
+    @app.task("q", retry=retry)
+    async def fail(job):
+        limits.append(current_job().max_attempts)
+        raise OSError
+
+    if source == "call":
+        await node.client.jobs.create_many([fail.new()])
+    else:
+        await (node.client.jobs.create("q") if source == "plain job" else node.create("q"))
+    for delay_s in delays_s:
+        assert [end.status for end in await node.work_off(app)] == ["RETRYING"]
+        await node.advance(s=delay_s - 0.001)
+        assert not await node.work_off(app)
+        await node.advance(s=0.001)
+    assert [end.status for end in await node.work_off(app)] == ["DEAD"]
+    assert limits == [len(delays_s) + 1] * (len(delays_s) + 1)
+
+
+@pytest.mark.parametrize(("asked_s", "ending"), [(None, "after its retry policy's exact delay of 7,200 s"), (60, "Z")])
+async def test_a_waiting_job_names_its_exact_delay_unless_the_handler_chose_another(node, asked_s, ending):
+    job = await node.client.jobs.create("q", retry={"delays_s": [7200]})
+    (claimed,) = await node.client.claim("q")
+    await node.client.complete(claimed.lease_token, "retryable_failure", retry_after_s=asked_s)
+    assert (await node.client.jobs.waiting(job.job_id)).reasons[0].detail.endswith(ending)
 
 
 @pytest.mark.virtual_time

@@ -20,6 +20,7 @@ TASK = "--payload [1] --backoff 3s --max-backoff 9s --timeout 7s --start-deadlin
 KINDS = {
     "attempts": f"{TASK} --max-attempts 4",
     "period": f"{TASK} --retry-for 2h",
+    "exact": f"{TASK} --backoff-factor 1.5 --no-backoff-jitter",
     "callback": "--callback https://example.test/a --method PUT --header X-A=1 --secret-header X-B=b --body text --retry-on 404",
     "get": "--callback https://example.test/a --method GET",
     "flow": """--payload [1] --tasks '{a: {retry: {for_s: 60}}, b: {after: [a], queue: other, payload: null}}'""",
@@ -65,6 +66,22 @@ async def test_tenants_set_changes_only_what_it_is_given_and_put_names_what_it_r
     assert "0 of 7" in await run("tenants list", as_json=False)
     said = await run("tenants put acme --weight 4", as_json=False)
     assert "max_concurrency (was 0), max_pending (was 7)" in said and "weight" not in said
+
+
+async def test_every_command_takes_exact_retry_delays(run):
+    listed = {"delays_s": [5, 60, 900], "max_attempts": 4}
+    exact = {"max_attempts": 4, "initial_backoff_s": 10, "factor": 3, "jitter": False}
+    job = await run("jobs create q --delay 1h --retry-delays 5,1m,15m")
+    assert job["retry"] == listed
+    assert (await run(f"jobs set {job['job_id']} --backoff-factor 3 --no-backoff-jitter"))["retry"] == exact
+    await run("schedules put s --queue q --every 1h --max-attempts 4")
+    assert (await run("schedules set s --backoff-factor 3 --no-backoff-jitter"))["job_template"]["retry"] == exact
+    assert (await run("schedules set s --retry-delays 5,1m,15m"))["job_template"]["retry"] == listed
+    await run("queues set q --retry 9,5s,50s")
+    assert (await run("queues set q --retry 4 --retry-delays 5,1m,15m"))["settings"]["retry"] == listed
+    assert (await run("queues set q --backoff-jitter"))["settings"]["retry"] == listed | {"jitter": True}
+    flow = await run("schedules put f --queue q --every 1h --tasks '{a: {retry: {delays_s: [+5, 6_0, 900]}}}'")
+    assert flow["job_template"]["tasks"]["a"]["retry"] == listed
 
 
 async def test_queues_set_changes_only_what_it_is_given(run):

@@ -11,6 +11,7 @@ from tests.support.builders import NOW_MS, EngineGroup, a_completion, an_id, mus
 from wheelsched.engine.attempts import backoff_ms
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Claim, Complete, ExpireAttempt, ExtendLease, Redrive, ReleaseLease, Reply
+from wheelsched.model.retry_curves import HAS_CURVE, RetryCurve
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
 
@@ -166,6 +167,21 @@ def test_a_receiver_is_waited_for_ten_times_the_longest_backoff_at_most(group: E
     running = group.running(max_backoff_ms=60_000, target=b'{"url": "http://a.example/"}')
     retry = must(group.do(a_completion(running, FAILED, retry_after_ms=10**9)))
     assert retry.next_attempt_at_ms == NOW_MS + 600_000
+
+
+@pytest.mark.parametrize(
+    ("jitter", "asked_ms", "delay_ms"),
+    [(-1, -1, 7_200_000), (-1, 1_000, 7_200_000), (-1, 9_000_000, 9_000_000), (-1, 10**9, 72_000_000), (1, 1_000, 1_000)],
+)
+def test_a_receiver_can_only_lengthen_an_exact_delay(group: EngineGroup, jitter: int, asked_ms: int, delay_ms: int) -> None:
+    curve = RetryCurve(jitter=jitter, delays_ms=(7_200_000,))
+    running = group.running(initial_backoff_ms=HAS_CURVE, retry_curve=curve, target=b'{"url": "http://a.example/"}')
+    assert must(group.do(a_completion(running, FAILED, retry_after_ms=asked_ms))).next_attempt_at_ms == NOW_MS + delay_ms
+
+
+@pytest.mark.parametrize(("initial_ms", "delay_ms"), [(0, 0), (1, 366 * 86_400_000)])
+def test_an_exact_delay_stops_growing_at_366_days(initial_ms: int, delay_ms: int) -> None:
+    assert RetryCurve(initial_ms, factor_thousandths=100_000, jitter=0).delay_ms(1_000_000) == delay_ms
 
 
 def test_a_retry_under_the_watermark_is_held(group: EngineGroup) -> None:

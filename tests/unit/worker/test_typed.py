@@ -229,7 +229,7 @@ async def test_a_payload_type_that_is_never_defined_stops_the_worker_from_starti
         ({"timeout": 3}, "unknown option 'timeout'; did you mean 'timeout_s'"),
         ({"max_retries": 3}, "unknown option 'max_retries'; use retry="),
         ({"retries": 3}, "unknown option 'retries'; use retry=.*counts the first attempt"),
-        ({"retry_delay": 60}, r"unknown option 'retry_delay'; use raise Retry\(after_s"),
+        ({"retry_delay": 60}, r"unknown option 'retry_delay'; use retry=RetryPolicy\(delays_s"),
         ({"queue_name": "mail"}, "unknown option 'queue_name'; use the decorator's first argument"),
         ({"retry": {"attempts": 3}}, "unknown option 'retry.attempts'; did you mean 'max_attempts'"),
         ({"retry": 3}, "retry must be a RetryPolicy"),

@@ -13,13 +13,14 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of
-from wheelsched.core.instants import format_instant
+from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.problems import problem_kind
 from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
 from wheelsched.model.flows import is_parked_flow
+from wheelsched.model.retry_curves import RetryCurve
 from wheelsched.model.rows import JobState, due_at_ms
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, LEASED, Outcome, Status, TimingLane
@@ -124,7 +125,7 @@ class WaitExplainer:
         if is_waiting_parent(state):
             reasons += _parent_reasons(record)
         elif status is not Status.QUEUED:
-            reasons += self._timing_reasons(state, status)
+            reasons += self._timing_reasons(state, status, record.spec.retry_curve)
         if (settings := self._queues.settings(tenant, state.queue)).paused:
             reasons.append(("queue-paused", format_pause(settings)))
         if status is not Status.QUEUED:
@@ -152,7 +153,7 @@ class WaitExplainer:
         activity = "waiting for an OAuth token" if is_unsent else "running"
         return f"attempt {state.attempt} is {activity} on {state.worker_name or 'an unnamed worker'}, with a lease until {until}"
 
-    def _timing_reasons(self, state: JobState, status: Status) -> Iterator[_Reason]:
+    def _timing_reasons(self, state: JobState, status: Status, curve: RetryCurve | None) -> Iterator[_Reason]:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
         if state.run is not None and _is_buffered(state):
             yield "overlap", f"an earlier run of schedule {state.run.schedule} has not finished (overlap)"
@@ -164,7 +165,7 @@ class WaitExplainer:
             cause = _SNOOZE_CAUSES.get(self._jobs.last_transition_error(state), "")
             yield "backoff", f"its worker snoozed it until {due}{cause}"
         elif status is Status.RETRYING:
-            yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
+            yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}{_exact_delay_note(state, curve)}"
         elif state.lane == TimingLane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:
             yield "window", f"it has a flexible window, and its assigned start time is {due}"
         else:
@@ -293,3 +294,12 @@ def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 
     waits_for_jobs = _is_buffered(state) or is_parked_flow(state) or is_waiting_parent(state)
     has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not waits_for_jobs
     return JobWaitExplanation(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)
+
+
+def _exact_delay_note(state: JobState, curve: RetryCurve | None) -> str:
+    """Return the end of a sentence that names the exact delay for which a retry waits, unless something else chose its time."""
+    if curve is None or not curve.is_exact:
+        return ""
+    delay_ms = curve.delay_ms(max(state.attempt - state.attempt_base, 1))
+    is_policys = abs(state.next_attempt_at_ms - state.updated_at_ms - delay_ms) < 1000
+    return f", after its retry policy's exact delay of {to_seconds(delay_ms):,} s" if is_policys else ""

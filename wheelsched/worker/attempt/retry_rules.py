@@ -10,19 +10,34 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, Completion
-from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
+from wheelsched.core.limits import BACKOFF_S_MAX, INITIAL_BACKOFF_S_DEFAULT, MAX_BACKOFF_S_DEFAULT, RETRY_PERIOD_ATTEMPTS
+from wheelsched.core.retry_policies import CURVE_FIELDS
 from wheelsched.worker.outcomes import Postponement
 
 DEFAULT_ATTEMPTS: Final = 6
 DEFAULT_TIMEOUT_S: Final = 3_600
-_INITIAL_BACKOFF_S, _MAX_BACKOFF_S = 10, 600
+_GROWTH_STEPS_MAX: Final = 150  # The largest factor to this power is still a finite float.
 # A job that was stored before format 8 has this label if its own policy would otherwise be taken for a default.
 _OWN_POLICY_LABEL: Final = "wheelsched.retry"
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
     """Return the `max_attempts` that claims show for a job with this retry policy."""
-    return RETRY_PERIOD_ATTEMPTS if "for_s" in policy else int(policy.get("max_attempts", DEFAULT_ATTEMPTS))
+    usual = len(policy["delays_s"]) + 1 if policy.get("delays_s") else DEFAULT_ATTEMPTS
+    return RETRY_PERIOD_ATTEMPTS if "for_s" in policy else int(policy.get("max_attempts", usual))
+
+
+def _delay_s(policy: Mapping[str, Any], failure_count: int) -> float:
+    """Return the delay that a node would choose under this policy."""
+    delays_s = policy.get("delays_s")
+    has_jitter = policy.get("jitter", not delays_s)
+    if delays_s:
+        delay_s = delays_s[min(failure_count, len(delays_s)) - 1]
+    else:
+        initial_s = policy.get("initial_backoff_s", INITIAL_BACKOFF_S_DEFAULT)
+        max_s = policy.get("max_backoff_s", max(MAX_BACKOFF_S_DEFAULT, initial_s) if has_jitter else BACKOFF_S_MAX)
+        delay_s = min(max_s, initial_s * policy.get("factor", 2) ** min(failure_count - 1, _GROWTH_STEPS_MAX))
+    return random.uniform(0, delay_s) if has_jitter else float(delay_s)
 
 
 @dataclass(slots=True)
@@ -56,14 +71,13 @@ class RetryRules:
             return replace(end, outcome="fatal_failure", retry_after_s=None)
         if end.retry_after_s is not None:
             return end
-        initial_s = float(self.policy.get("initial_backoff_s", _INITIAL_BACKOFF_S))
-        max_s = float(self.policy.get("max_backoff_s", max(_MAX_BACKOFF_S, initial_s)))
-        return replace(end, retry_after_s=random.uniform(0, min(max_s, initial_s * 2 ** (claimed.attempt - 1))))
+        return replace(end, retry_after_s=_delay_s(self.policy, claimed.attempt - claimed.attempt_base))
 
     def _replaces(self, claimed: ClaimedJob) -> bool:
         if claimed.defaulted is not None or not self.policy or _OWN_POLICY_LABEL in claimed.labels:
             return False
-        return claimed.max_attempts in self.default_attempts and claimed.max_attempts != attempts_of(self.policy)
+        may_have_policy = claimed.max_attempts == attempts_of(self.policy) and self.policy.keys().isdisjoint(CURVE_FIELDS)
+        return claimed.max_attempts in self.default_attempts and not may_have_policy
 
 
 def missing_options(

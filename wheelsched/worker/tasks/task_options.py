@@ -10,7 +10,16 @@ from wheelsched.client import RetryPolicy
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.job_options import work_of
 from wheelsched.client.schedules import ScheduleOptions
-from wheelsched.core.limits import ATTEMPTS_MAX, BACKOFF_S_MAX, RETENTION_S_MAX, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from wheelsched.core.limits import (
+    ATTEMPTS_MAX,
+    BACKOFF_S_MAX,
+    RETENTION_S_MAX,
+    RETRY_DELAYS_MAX,
+    RETRY_FACTOR_MAX,
+    TIMEOUT_S_MAX,
+    TIMEOUT_S_MIN,
+)
+from wheelsched.core.retry_policies import GROWTH_FIELDS
 
 RETENTIONS: Final = ("retention_s", "dead_retention_s")
 _CHOICES: Final = {
@@ -30,11 +39,14 @@ _REPLACEMENTS: Final = {
     "failure_ttl": "dead_retention_s",
     "max_retries": "retry=RetryPolicy(max_attempts=...)",
     **{name: f"retry=RetryPolicy({name}=...)" for name in RetryPolicy.__struct_fields__},
+    "jitter": "jitter_s to delay a schedule's runs, or retry=RetryPolicy(jitter=...)",
     "queue_name": "the decorator's first argument",
     "rate_limit": "the queue's setting rate_per_s",
     "result_ttl": "retention_s",
     "retries": "retry=RetryPolicy(max_attempts=...), which also counts the first attempt",
-    "retry_delay": "raise Retry(after_s=...), or retry=RetryPolicy(initial_backoff_s=...) for a random wait that grows",
+    "retry_delay": "retry=RetryPolicy(delays_s=[...]), which lists the wait before each retry",
+    "retry_backoff": "retry=RetryPolicy(initial_backoff_s=..., factor=...), with jitter=False for exact waits",
+    "max_tries": "retry=RetryPolicy(max_attempts=...)",
     "soft_time_limit": "soft_timeout_s",
     "time_limit": "timeout_s",
 }
@@ -94,12 +106,33 @@ def _check_value(task: str, name: str, value: Any) -> None:
 def _check_policy(task: str, policy: Mapping[str, Any]) -> None:
     if policy.keys() >= {"max_attempts", "for_s"}:
         raise ValueError(f"task {task!r}: retry.for_s and retry.max_attempts cannot be combined; give only one of them")
+    if "delays_s" in policy and (other := next((name for name in GROWTH_FIELDS if name in policy), None)):
+        raise ValueError(f"task {task!r}: retry.delays_s lists every delay, so it cannot be combined with retry.{other}; remove one")
     for name, value in policy.items():
-        if name == "max_attempts":
-            if type(value) is not int or not 1 <= value <= ATTEMPTS_MAX:
-                raise ValueError(f"task {task!r}: retry.max_attempts must be an integer from 1 to {ATTEMPTS_MAX}, not {value!r}")
-        elif isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= BACKOFF_S_MAX:
-            raise ValueError(f"task {task!r}: retry.{name} must be from 0 to {BACKOFF_S_MAX} seconds, not {value!r}")
+        if (rule := _broken_rule(name, value)) is not None:
+            raise ValueError(f"task {task!r}: retry.{name} must be {rule}, not {value!r}")
+
+
+def _broken_rule(name: str, value: Any) -> str | None:
+    """Return what a field of a retry policy must be, if `value` is not that."""
+    match name:
+        case "max_attempts":
+            is_valid, rule = type(value) is int and 1 <= value <= ATTEMPTS_MAX, f"an integer from 1 to {ATTEMPTS_MAX}"
+        case "delays_s":
+            is_valid = isinstance(value, list) and 1 <= len(value) <= RETRY_DELAYS_MAX and all(map(_is_backoff, value))
+            rule = f"a list of 1 to {RETRY_DELAYS_MAX} delays, each from 0 to {BACKOFF_S_MAX} seconds"
+        case "factor":
+            is_valid = _is_backoff(value) and 1 <= value <= RETRY_FACTOR_MAX and round(value, 3) == value
+            rule = f"a number from 1 to {RETRY_FACTOR_MAX} with at most three decimal places"
+        case "jitter":
+            is_valid, rule = isinstance(value, bool), "True or False"
+        case _:
+            is_valid, rule = _is_backoff(value), f"from 0 to {BACKOFF_S_MAX} seconds"
+    return None if is_valid else rule
+
+
+def _is_backoff(value: Any) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value <= BACKOFF_S_MAX
 
 
 def checked_retry_on(task: str, retry_on: Any) -> tuple[type[BaseException], ...] | None:
