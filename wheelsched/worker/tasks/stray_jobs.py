@@ -26,6 +26,8 @@ DEFINITION_LABEL: Final = "wheelsched.definition"
 NAME_SHOWN_MAX: Final = 128
 # How long a job is handed back, which is longer than a rolling deployment usually takes.
 HAND_BACK_S: Final = 300.0
+# Handing a job back is normal during a deployment. If no other worker has taken it after this long, something may be wrong.
+WARN_AFTER_S: Final = 120.0
 _REFUSALS_MAX: Final = 100_000
 
 
@@ -91,6 +93,7 @@ class Refusals:
 
     def __init__(self) -> None:
         self._first_at_s: OrderedDict[tuple[str, int], float] = OrderedDict()
+        self._warned_at_s: float | None = None
 
     def note(self, claimed: ClaimedJob, wait_s: float) -> tuple[Snooze | None, bool]:
         """Return what hands a job back, or None once it has waited for `wait_s`, and whether this is its first refusal."""
@@ -105,6 +108,16 @@ class Refusals:
         waited_s = now_s - times.get(key, now_s)
         return Snooze(max(1.0, waited_s / 10), count=False) if waited_s < wait_s else None, is_first
 
+    def _take_warning(self, claimed: ClaimedJob) -> bool:
+        """Return whether a job has been handed back for suspiciously long. A backlog of those gets only one warning in each period."""
+        now_s = claimed.lease_expires_at.timestamp()
+        if now_s - self._first_at_s[claimed.job_id, claimed.attempt_base] < WARN_AFTER_S:
+            return False
+        if self._warned_at_s is not None and now_s - self._warned_at_s < HAND_BACK_S:
+            return False
+        self._warned_at_s = now_s
+        return True
+
     def refuse(self, job: Job, error: Exception) -> NoReturn:
         """Hand back a job that this code cannot run. After that period raise `error`, or end an undeclared run for good."""
         if needs_declaration(job._claimed):
@@ -114,7 +127,9 @@ class Refusals:
             raise error
         snooze, is_first = self.note(job._claimed, HAND_BACK_S)
         if is_first:
-            log.warning("job_handed_back", job_id=job.job_id, queue=job.queue, why=str(error))
+            log.info("job_handed_back", job_id=job.job_id, queue=job.queue, why=str(error))
+        elif self._take_warning(job._claimed):
+            log.warning("job_not_taken", job_id=job.job_id, queue=job.queue, why=str(error))
         if snooze is not None:
             raise snooze from error
         if isinstance(error, UndeclaredSchedule):

@@ -5,6 +5,8 @@ import { Snooze } from "./outcomes.js";
 
 // Longer than a rolling deployment usually takes.
 const HAND_BACK_S = 300;
+// Handing a job back is normal during a deployment. If no other worker has taken it after this long, something may be wrong.
+const WARN_AFTER_S = 120;
 const REFUSALS_MAX = 100_000;
 
 /** Remembers when each job was first refused. The due time would not do, because a job can be late or redriven. */
@@ -22,7 +24,8 @@ export class Refusals {
     }
     const waitedS = nowS - (times.get(key) ?? nowS);
     if (waitedS >= HAND_BACK_S) return Object.assign(new Error(message), { name: "UnknownTask" });
-    warnOnce(`${message}. Such a job is handed back for ${HAND_BACK_S} s, and then fails`);
+    if (waitedS >= WARN_AFTER_S)
+      warnOnce(`${message}. No other worker has taken such a job for ${WARN_AFTER_S} s; it fails after ${HAND_BACK_S} s`);
     return new Snooze(Math.max(1, waitedS / 10), { count: false });
   }
 }
