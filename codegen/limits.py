@@ -41,6 +41,10 @@ def files() -> GeneratedFiles:
             f"{_size(limits.LOG_BYTES_MAX)}, counting {limits.LOG_LINE_OVERHEAD_BYTES} bytes more for each line, "
             f"and {_size(limits.LOG_MESSAGE_BYTES_MAX)} for one message. A longer log or message loses its middle.",
         ],
+        [
+            "A [batch handler](../batches.md)",
+            f"{limits.HANDLER_BATCH_JOBS_MAX:,} jobs, and a wait of {limits.HANDLER_BATCH_WAIT_S_MAX} seconds",
+        ],
         ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
         ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
         [

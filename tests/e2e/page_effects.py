@@ -35,6 +35,13 @@ def jobs_in(client, queue, **filters):
     return list(client.jobs.iterate(queue=queue, **filters))
 
 
+@effect_of("batches")
+def batches(reader, client):
+    wait_until(lambda: len(jobs_in(client, "readings", status="SUCCEEDED")) == 2, timeout_s=PATIENCE_S)
+    with closing(sqlite3.connect("readings.db", timeout=60)) as db:
+        assert sorted(db.execute("SELECT value FROM readings")) == [(20.5,), (21.0,)]
+
+
 def result_of(client, job):
     return client.jobs.wait(job, timeout_s=PATIENCE_S).result
 

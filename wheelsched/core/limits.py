@@ -33,6 +33,7 @@ RATE_PER_S_MIN = 0.0000115  # one per day, rounded down so that 0.0000115 and 0.
 RATE_BURST_MAX = 1_000_000
 RATE_PER_KEY_PER_S_MAX = 1_000  # a key's starts are at least a millisecond apart
 CLAIM_JOBS_MAX = 100
+HANDLER_BATCH_JOBS_MAX, HANDLER_BATCH_WAIT_S_MAX = 1_000, 60  # of the jobs that a worker gathers for one call of a handler
 ATTEMPTS_MAX = 100
 # The `max_attempts` of a job that retries for a period. It stops a job without a backoff, and marks such a job in its state row.
 RETRY_PERIOD_ATTEMPTS = 1_000_000

@@ -60,10 +60,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from wheelsched.testing.clock import SteppedClock
     from wheelsched.testing.node import TestNode, open_test_node
-    from wheelsched.testing.perform import Ended, perform
+    from wheelsched.testing.perform import Ended, perform, perform_batch
     from wheelsched.testing.sync import SyncTestNode
 
-__all__ = ["Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform"]
+__all__ = ["Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform", "perform_batch"]
 
 _MODULES = {
     "SteppedClock": "clock",
@@ -71,6 +71,7 @@ _MODULES = {
     "open_test_node": "node",
     "Ended": "perform",
     "perform": "perform",
+    "perform_batch": "perform",
     "SyncTestNode": "sync",
 }
 

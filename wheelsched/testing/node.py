@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -20,7 +20,7 @@ from wheelsched.client.encoding import format_instant as instant_of
 from wheelsched.client.types import UndecodedJob
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import parse_instant
-from wheelsched.core.limits import LEASE_S_MAX
+from wheelsched.core.limits import CLAIM_JOBS_MAX, LEASE_S_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.leasing.lease import is_lost
 from wheelsched.leasing.report import OutcomeReport, Resend, judge_report
@@ -30,12 +30,13 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.object_store import ObjectStore
 from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
-from wheelsched.testing.perform import Ended, run_attempt
-from wheelsched.worker import App
+from wheelsched.testing.perform import Ended, run_attempt, run_batch
+from wheelsched.worker import App, Task
 from wheelsched.worker.attempt.concealed_errors import concealed
 from wheelsched.worker.attempt.links import ClientLink
 from wheelsched.worker.attempt.retry_rules import with_options
 from wheelsched.worker.outcomes import is_failure
+from wheelsched.worker.tasks.batch_task import BatchTask
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
 
@@ -261,7 +262,7 @@ class TestNode:
     # Work.
 
     async def work_off(self, app: App, *, schedules: bool = False) -> list[Ended]:
-        """Run the handlers of `app` on every job that is due, one at a time, and return their outcomes.
+        """Run the handlers of `app` on every job that is due, one job or batch at a time, and return their outcomes.
 
         Jobs that the app's tasks enqueue go to this node, and also run if they are due. Retries wait for their backoff, so `advance` first.
         With `schedules`, first store the tasks' schedules and queue settings, as a starting worker does.
@@ -278,26 +279,50 @@ async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int 
         await sync_settings(client, app.tasks.values())
         await sync_schedules(client, app.tasks.values(), SchedulePolicy(), prune=False)
     ended: list[Ended] = []
-    while jobs := await client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test", enforces_timeouts=True):
+    while jobs := await _claim(client, app.queues, 1):
         assert done + len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs ran without the clock moving, and another is due: {jobs[0]}"
-        ended.append(await _work_on(client, app, jobs[0]))
+        if isinstance(task := app.tasks[jobs[0].queue]._for_job(jobs[0]), BatchTask):
+            while (room := task.limits.max_size - len(jobs)) and (more := await _claim(client, [task.queue], room)):
+                jobs += more
+        ended += await _work_on(client, app, jobs)
     return ended
 
 
-async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
-    token, job_logs = claimed.lease_token, app._settings.job_logs
-    if type(claimed) is UndecodedJob:
-        await client.release(token)
-        raise CodecError(f"the app cannot decode {claimed.job_id}; give it the codec and the key of that job")
-    task = app.tasks[claimed.queue]._for_job(claimed)
+async def _claim(client: AsyncClient, queues: Sequence[str], count: int) -> list[ClaimedJob]:
+    jobs_max = min(count, CLAIM_JOBS_MAX)
+    return list(await client.claim(queues, jobs_max=jobs_max, lease_s=LEASE_S_MAX, worker="test", enforces_timeouts=True))
+
+
+async def _work_on(client: AsyncClient, app: App, jobs: Sequence[ClaimedJob]) -> list[Ended]:
+    """Run and report claimed jobs. There are several only if they were claimed for a batch, but some may have other handlers."""
+    link, unreported = ClientLink(client, app._settings.job_logs), {claimed.lease_token for claimed in jobs}
+    by_task: dict[Task[Any], list[ClaimedJob]] = {}
+    ends: list[Ended] = []
     try:
-        if options := task._missing_options(claimed):
-            await client.set_defaults(token, **options)
-            claimed = with_options(claimed, options)
-        end = await run_attempt(task, claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
-    except asyncio.CancelledError:
-        await client.release(token)
+        for claimed in jobs:
+            if type(claimed) is UndecodedJob:
+                raise CodecError(f"the app cannot decode {claimed.job_id}; give it the codec and the key of that job")
+            task = app.tasks[claimed.queue]._for_job(claimed)
+            if options := task._missing_options(claimed):
+                await client.set_defaults(claimed.lease_token, **options)
+            by_task.setdefault(task, []).append(with_options(claimed, options) if options else claimed)
+        for task, claims in by_task.items():
+            if isinstance(task, BatchTask):
+                ran = await run_batch(task, claims, hooks=app._hooks, link=link)
+            else:
+                ran = [await run_attempt(task, claimed, hooks=app._hooks, link=link) for claimed in claims]
+            for end in ran:
+                unreported.remove(end.job.lease_token)
+                ends.append(await _end_attempt(client, app, end))
+    except (asyncio.CancelledError, CodecError):
+        for token in unreported:
+            await client.release(token)
         raise
+    return ends
+
+
+async def _end_attempt(client: AsyncClient, app: App, end: Ended) -> Ended:
+    claimed, token, job_logs = end.job._claimed, end.job.lease_token, app._settings.job_logs
     if app._settings.codec is not None:
         end = replace(end, error=concealed(Completion(token, end.outcome, end.error), end.exception).error)
     try:

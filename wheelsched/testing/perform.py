@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine, NewJob
 from wheelsched.client.durations import Seconds, seconds
@@ -17,6 +18,7 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
+from wheelsched.worker.attempt.current import local_claim
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
@@ -24,10 +26,12 @@ from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.attempt.state import Signs
+from wheelsched.worker.execution.batches import Batches
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
 from wheelsched.worker.payloads.stored_details import with_details
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
+from wheelsched.worker.tasks.batch_task import BatchTask
 from wheelsched.worker.tasks.function import Function
 from wheelsched.worker.tasks.router import Router
 from wheelsched.worker.tasks.task import Kind, Task, kind_of
@@ -103,12 +107,8 @@ async def perform(
     if isinstance(handler, Function):
         handler = handler.task
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
-    if blob is None and (schema := task._types.payload) is not None:
-        with suppress(TypeError, ValueError):  # A test may pass a payload that only another producer could send.
-            payload, details = schema.prepare(payload)
-            if details:
-                new = with_details(NewJob(queue, payload, labels=labels), details, payload, has_codec=False)
-                payload, labels = new.payload, new.labels
+    if blob is None:
+        payload, labels = _as_sent(task, payload, labels)
     now = datetime.now(UTC)
     claimed = ClaimedJob(
         job_id="job_test",
@@ -141,10 +141,58 @@ async def perform(
     return await run_attempt(task._for_job(claimed) if isinstance(task, Router) else task, claimed, cancel_requested=cancel_requested)
 
 
+async def perform_batch(handler: Task[Any], payloads: Iterable[Any]) -> list[Ended]:
+    """Run a batch handler on made-up jobs, without a node, and return each job's outcome. If it raises, they run alone, as in a worker.
+
+    Args:
+        handler: A task that was registered with `@app.batch`.
+        payloads: The payload of each job. More than the task's `max_size` make several batches.
+    """
+    if not isinstance(handler, BatchTask):
+        raise TypeError(f"perform_batch needs a task that was registered with @app.batch, not {handler!r}; use perform")
+    claims = []
+    for payload in payloads:
+        sent, labels = _as_sent(handler, payload, None)
+        claimed = local_claim(NewJob(handler.queue, sent, labels=labels))
+        claims.append(replace(claimed, max_attempts=attempts_of(handler._retry.policy), defaulted=()))
+    return await run_batch(handler, claims)
+
+
+def _as_sent(task: Task[Any], payload: Any, labels: Mapping[str, str] | None) -> tuple[Any, Mapping[str, str] | None]:
+    """Return the payload and the labels that a job would have if `task` had enqueued it."""
+    if (schema := task._types.payload) is not None:
+        with suppress(TypeError, ValueError):  # A test may pass a payload that only another producer could send.
+            payload, details = schema.prepare(payload)
+            if details:
+                new = with_details(NewJob(task.queue, payload, labels=labels), details, payload, has_codec=False)
+                return new.payload, new.labels
+    return payload, labels
+
+
+async def run_batch(
+    task: BatchTask, claims: Sequence[ClaimedJob], *, hooks: Hooks | None = None, link: LocalLink | None = None
+) -> list[Ended]:
+    """Run a batch handler on claimed jobs without waiting for more, and leave it to the caller to report them."""
+    with closing(_starter_for(task, hooks)) as starter, closing(Batches({task.kind: starter}, lambda _: 0)) as batches:
+        return await asyncio.gather(*(_run_with(batches, task, claimed, link=link) for claimed in claims))
+
+
 async def run_attempt(
     task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None, link: LocalLink | None = None
 ) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
+    with closing(_starter_for(task, hooks)) as starter:
+        return await _run_with(starter, task, claimed, cancel_requested=cancel_requested, link=link)
+
+
+def _starter_for(task: Task[Any], hooks: Hooks | None) -> Starter:
+    # One that would have a process to itself gets a thread: what a test has patched holds there, too.
+    return Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
+
+
+async def _run_with(
+    starter: Starter, task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, link: LocalLink | None = None
+) -> Ended:
     timeout_s = timeout_of(claimed, task.timeout_s)
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append, link := link or LocalLink("always"))
@@ -152,8 +200,6 @@ async def run_attempt(
     if task.soft_timeout_s is not None:
         signs.soft_deadline_ms = mono_ms() + round(task.soft_timeout_s * 1000)
     job = Job(claimed, signs)
-    # One that would have a process to itself gets a thread: what a test has patched holds there, too.
-    starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
     running = starter.start(task, job)
     try:
         await asyncio.wait({running.future}, timeout=timeout_s)
@@ -168,7 +214,6 @@ async def run_attempt(
     finally:
         signs.enter(Phase.ENDED)
         running.future.cancel()
-        starter.close()
     ending = ending_of(job, running.future)
     # After a lost lease a worker reports nothing, but `Ended` needs an outcome.
     end = choose_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from types import FrameType
-from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, ParamSpec, TypeVar, Unpack, cast, overload
 
 import structlog
 from msgspec import UNSET, UnsetType
@@ -42,12 +42,15 @@ from wheelsched.worker.framework_defaults import FrameworkDefaults
 from wheelsched.worker.host import system
 from wheelsched.worker.host.async_methods import on_call
 from wheelsched.worker.host.default_executor import DefaultExecutor
+from wheelsched.worker.running.lanes import lanes_of
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.running.settings import Limits, WorkerSettings
+from wheelsched.worker.running.throttle import Throttle, check_slots
 from wheelsched.worker.tasks import dead_jobs
 from wheelsched.worker.tasks.arguments import FunctionTypes
+from wheelsched.worker.tasks.batch_task import BatchTask
 from wheelsched.worker.tasks.function import Function, default_name, handler_for
-from wheelsched.worker.tasks.registration import FunctionOptions, Registration, RetryOn, check_task, read_handler_types
+from wheelsched.worker.tasks.registration import FunctionOptions, Registration, RetryOn, check_task, read_batch_types, read_handler_types
 from wheelsched.worker.tasks.router import check_vacant, joined, members_of
 from wheelsched.worker.tasks.schedules import SchedulePolicy
 from wheelsched.worker.tasks.stored_jobs import StoredJobs
@@ -76,7 +79,7 @@ class App(LoadableApp):
     Args:
         base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, or else `http://127.0.0.1:8080`.
             `wheelsched worker --url` overrides it.
-        slots: How many jobs run at once.
+        slots: How many jobs run at once. The attribute `slots` changes it while the worker runs.
         lease_s: How soon a crashed worker's jobs are retried. It does not limit a handler, because the worker extends the lease after each
             third of this time.
         wait_s: How long each poll waits for a job.
@@ -168,6 +171,8 @@ class App(LoadableApp):
             self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec, enqueue_timeout_s
         )
         self._runner: Runner | None = None
+        self._throttle = Throttle(slots)
+        self._executor: DefaultExecutor | None = None
         self._is_stop_requested = False
         # Between runs, a call of `stop` is meant for the last one, and must not end the next.
         self._has_run_ended = False
@@ -259,6 +264,56 @@ class App(LoadableApp):
 
         def register(handler: Callable[[Job[P]], R]) -> Task[R, P]:
             return self._register(registration, handler, processes, partial(read_handler_types, local_names=sys._getframe(1).f_locals))
+
+        return register
+
+    def batch(
+        self,
+        queue: str,
+        *,
+        max_size: int,
+        max_wait_s: Seconds = 0.1,
+        name: str | None = None,
+        processes: Literal[False] | None = None,
+        reserved_slots: int = 0,
+        ignore_result: bool = False,
+        max_concurrency_per_key: int | None = None,
+        retry_on: RetryOn | None = None,
+        other_queues: Sequence[str] = (),
+        **options: Unpack[ScheduleOptions],
+    ) -> Callable[[Callable[[list[Job[P]]], Any]], Task[Any, P]]:
+        """Register the decorated function as a handler that takes a list of jobs. It becomes a `Task`, which enqueues one job at a time.
+
+        If the function returns None, every job succeeds. It may instead return a list with a result or an exception for each job. If it
+        raises, it is called again with each job alone, so it must either write in one transaction or be idempotent.
+
+        `name`, `reserved_slots`, `ignore_result`, `max_concurrency_per_key`, `retry_on`, `other_queues` and the options are as for `task`.
+
+        Args:
+            queue: The queue to take jobs from.
+            max_size: The most jobs in one call, up to 1,000. Each job takes a slot, so the app needs at least this many.
+            max_wait_s: How long a job may wait for others, up to 60 seconds.
+            processes: A batch cannot run in the process pool. In an app with `processes=True`, pass False for a plain function.
+        """
+        if "soft_timeout_s" in options:
+            raise TypeError(f"task {queue!r}: a batch has no soft_timeout_s; use timeout_s, and read job.remaining_s")
+        registration = Registration(
+            queue,
+            self._with_defaults(options),
+            name=name,
+            reserved_slots=reserved_slots,
+            ignore_result=ignore_result,
+            max_concurrency_per_key=max_concurrency_per_key,
+            retry_on=retry_on,
+            other_queues=other_queues,
+        )
+        registration.take_batches(max_size, max_wait_s)
+        check_vacant(self._tasks.get(queue), name)
+
+        def register(handler: Callable[[list[Job[P]]], Any]) -> Task[Any, P]:
+            if processes or (processes is None and self._processes and kind_of(cast(Any, handler), processes=False) is Kind.THREAD):
+                raise ValueError(f"task {registration.title!r}: a batch cannot run in the process pool; pass processes=False for a thread")
+            return self._register(registration, handler, False, partial(read_batch_types, local_names=sys._getframe(1).f_locals))
 
         return register
 
@@ -420,11 +475,69 @@ class App(LoadableApp):
         options = {"slots": slots, "grace_s": grace_s, "job_logs": job_logs}
         given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         self._settings = replace(self._settings, schedules=schedules, **given)
+        self._throttle.slots = slots or self._throttle.slots
         return self._settings
 
     def _check_hooks(self) -> None:
         if self._settings.codec is None:
             self._hooks.check_without_codec()
+        for task in members_of(self._tasks.values()) if self._hooks.replacing else ():
+            if isinstance(task, BatchTask):
+                raise ValueError(
+                    f"task {task._title!r}: hooks run once for a whole batch, so they cannot replace its payloads; "
+                    "convert them in the handler, or register it on an app without a replaces_payload hook"
+                )
+
+    @property
+    def slots(self) -> int:
+        """How many jobs run at once. Assign it from any thread to change that. Running jobs always finish, even above a new limit."""
+        return self._throttle.slots
+
+    @slots.setter
+    def slots(self, slots: int) -> None:
+        check_slots(slots)
+        if (runner := self._runner) is None:
+            lanes_of(self._tasks.values(), slots)
+        else:
+            runner.check_slots(slots)
+        self._throttle.slots = slots
+        self._on_throttled()
+
+    @property
+    def concurrency(self) -> int:
+        """The same as `slots`, under the name that `run` and `serve` use. It can be assigned too."""
+        return self.slots
+
+    @concurrency.setter
+    def concurrency(self, concurrency: int) -> None:
+        self.slots = concurrency
+
+    @property
+    def is_paused(self) -> bool:
+        """True between `pause` and `resume`."""
+        return self._throttle.is_paused
+
+    def pause(self) -> None:
+        """Make this worker take no more jobs until `resume`. Running jobs finish, and this does not wait for them.
+
+        It is safe to call from any thread, from a handler, and before the worker has started.
+        """
+        self._throttle.is_paused = True
+        self._on_throttled()
+
+    def resume(self) -> None:
+        """Let this worker take jobs again after `pause`. It is safe to call from any thread."""
+        self._throttle.is_paused = False
+        self._on_throttled()
+
+    def _on_throttled(self) -> None:
+        if (executor := self._executor) is not None:
+            executor.allow(self._threads_for(self.slots))
+        if (runner := self._runner) is not None:
+            runner.on_throttled()
+
+    def _threads_for(self, slots: int) -> int:
+        return slots + self._settings.limits.max_abandoned + _THREADS_SPARE
 
     def statistics(self) -> WorkerStatistics:
         """Return the counters of the current or most recent run."""
@@ -471,7 +584,7 @@ class App(LoadableApp):
         settings = replace(
             self._settings,
             base_urls=self._settings.base_urls if url is None else tuple(urls_of(url)),
-            slots=self._settings.slots if concurrency is None else concurrency,
+            slots=self.slots if concurrency is None else concurrency,
             worker=self._settings.worker if name is None else name,
             access=_access_with(access, self._settings.access),
             application=self._import_name(),
@@ -480,13 +593,18 @@ class App(LoadableApp):
             self._producer.turn_to(settings.base_urls, settings.access)
         tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
         self._loop = asyncio.get_running_loop()  # the liveness probe watches it
-        self._runner = Runner(settings, tasks, self._hooks, self._on_dead)
+        runner, slots_before = Runner(settings, tasks, self._hooks, self._on_dead, self._throttle), self.slots
+        if concurrency is not None:
+            self._throttle.slots = concurrency
+        self._runner = runner
         if self._is_stop_requested:
             self._runner.stop()
         try:
             await self._runner.run()
         finally:
             self._has_run_ended = True
+            if concurrency is not None:
+                self._throttle.slots = slots_before
             if self._runner.unreleased and not self._signalled:
                 handover.release_after_exit(self._runner.handover())
 
@@ -512,11 +630,11 @@ class App(LoadableApp):
         use_utf8_output()
         # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
         # so would the worker itself, which has to look up the node's address now and then.
-        slots = self._settings.slots if concurrency is None else concurrency
-        threads = slots + self._settings.limits.max_abandoned + _THREADS_SPARE
+        threads = self._threads_for(self.slots if concurrency is None else concurrency)
+        self._executor = DefaultExecutor(threads, thread_name_prefix="wheelsched asyncio")
         # This does not use `asyncio.run`, which would wait for ever for a task or a thread that does not stop.
         with self._signals(), closing(asyncio.new_event_loop()) as loop:
-            loop.set_default_executor(DefaultExecutor(threads, thread_name_prefix="wheelsched asyncio"))
+            loop.set_default_executor(self._executor)
             asyncio.set_event_loop(loop)
             status, self._runner = 1, None
             try:

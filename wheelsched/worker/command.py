@@ -112,7 +112,7 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         stack.enter_context(dedicated_to_jobs())
         watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
         if options.monitor is not None:
-            stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))
+            stack.enter_context(serving(options.monitor, watchdog))
         outboxes = [outbox for name in options.outboxes for outbox in _load_outboxes(name)]
         urls, access = settings.base_urls if options.url is None else options.url, _access_with(options.access, settings.access)
         if app._check_relays is not None:

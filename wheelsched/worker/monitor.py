@@ -115,11 +115,12 @@ class Watchdog:
         self._has_responded, self._has_warned = True, False
 
 
-def metrics_of(watchdog: Watchdog, *, slots: int) -> str:
+def metrics_of(watchdog: Watchdog) -> str:
     """Return the worker's metrics in Prometheus' text format."""
     statistics = asdict(watchdog.app.statistics())
     gauges = {
-        "slots": slots,
+        "slots": watchdog.app.slots,
+        "paused": int(watchdog.app.is_paused),
         "ready": int(watchdog.readiness_problem() is None),
         "loop_blocked_seconds": round(watchdog.blocked_s, 3),
         "memory_bytes": round(system.memory_mb() * 2**20),
@@ -131,7 +132,7 @@ def metrics_of(watchdog: Watchdog, *, slots: int) -> str:
 
 
 @contextmanager
-def serving(address: tuple[str, int], watchdog: Watchdog, *, slots: int) -> Iterator[None]:
+def serving(address: tuple[str, int], watchdog: Watchdog) -> Iterator[None]:
     """Serve `/livez`, `/readyz` and `/metrics`. Raise `UsageError` if the address cannot be used."""
     probes = {"/livez": watchdog.liveness_problem, "/readyz": watchdog.readiness_problem}
 
@@ -141,7 +142,7 @@ def serving(address: tuple[str, int], watchdog: Watchdog, *, slots: int) -> Iter
         def do_GET(self) -> None:
             path = self.path.partition("?")[0]
             if path == "/metrics":
-                status, text = 200, metrics_of(watchdog, slots=slots)
+                status, text = 200, metrics_of(watchdog)
             elif path in probes:
                 status, text = (503, f"{problem}\n") if (problem := probes[path]()) else (200, "ok\n")
             else:

@@ -12,8 +12,8 @@ from wheelsched.core.durations import parse_duration
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.core.urls import DEFAULT_URL
 from wheelsched.logformat import FORMATS, LEVELS
+from wheelsched.worker.running.throttle import SLOTS_MAX
 
-SLOTS_MAX: Final = 100_000
 DURATION_S_MAX: Final = 7 * 86_400
 
 

@@ -20,6 +20,7 @@ export type { Tasks } from "./tasks.js";
 export type { ClientOptions } from "./transport.js";
 export { type Callback, InvalidSignatureError, type RequestHeaders, signCallback, type VerifyOptions, verifyCallback } from "./webhooks.js";
 export { type ActiveJob, byName, type Handler, type Handlers } from "./worker/active-job.js";
+export { type BatchHandler, type BatchJob, type BatchOptions, batch } from "./worker/batch.js";
 export type { LogLevel } from "./worker/job-log.js";
 export { FatalError, RetryError, Snooze, StoppedError, type StopReason } from "./worker/outcomes.js";
 export { Worker, type WorkerEvents, type WorkerOptions } from "./worker/worker.js";

@@ -4,46 +4,9 @@ import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
 import { type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Worker, type WorkerOptions } from "wheelsched";
-import { clientOf, fakeNode, problem, type Received, type Reply, until } from "./fake-node.js";
-
-interface Completion {
-  token: string;
-  outcome: string;
-  result?: unknown;
-  error?: { type: string; message: string; traceback?: string };
-  retry_after_s?: number;
-}
-
-interface Setup extends WorkerOptions {
-  intercept?: (request: Received) => Reply | undefined;
-}
-
-/** Starts a worker on a fake node that has one job for each element of `jobs`. A job's lease token is its index. */
-async function work(t: TestContext, jobs: object[], handler: Handler, { intercept, ...options }: Setup = {}) {
-  const waiting = jobs.map((job, index) => ({ queue: "q", lease_token: `${index}`, labels: {}, timeout_s: 3600, attempt: 1, ...job }));
-  const completions = new Map<string, Completion>();
-  const node = await fakeNode(t, (request) => {
-    const { path, body } = request;
-    const intercepted = intercept?.(request);
-    if (intercepted) return intercepted;
-    for (const completion of body?.completions ?? []) completions.set(completion.token, completion);
-    const results = (body?.completions ?? body?.heartbeats ?? []).map(() => ({ status: 200 }));
-    if (path !== "/v1/claims") return { body: { results } };
-    return waiting.length === 0 && body.wait_s > 0 ? "hang" : { body: { jobs: waiting.splice(0, body.max), results } };
-  });
-  const worker = new Worker(clientOf(t, node.url), { q: handler }, { handleSignals: false, ...options });
-  const problems: string[] = [];
-  worker.on("error", (error) => problems.push(error.message)).on("failed", () => {});
-  const running = worker.run();
-  t.after(() => worker.close());
-  const outcomes = async () => {
-    await until(() => completions.size === jobs.length);
-    await worker.close();
-    return [...completions.values()].sort((one, other) => Number(one.token) - Number(other.token));
-  };
-  return { worker, running, problems, outcomes, requests: node.requests };
-}
+import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Worker } from "wheelsched";
+import { clientOf, problem, type Received, until } from "./fake-node.js";
+import { type Completion, work } from "./fake-work.js";
 
 test("a busy worker never exceeds its concurrency, and its claims carry the outcomes", async (t) => {
   let [running, most] = [0, 0];
@@ -132,13 +95,15 @@ test("byName routes by the task label", async (t) => {
 test("byName hands back a job that it does not know for five minutes, and again after a redrive", (t) => {
   let nowMs = 0;
   t.mock.method(performance, "now", () => nowMs);
-  t.mock.method(process, "emitWarning", () => {});
+  const warn = t.mock.method(process, "emitWarning", () => {});
   const handler = byName({ refund: () => "refunded" }, () => "unnamed");
   const run = (attemptBase: number) => () =>
     handler({ jobId: "a", queue: "q", name: "constructor", attemptBase } as Parameters<Handler>[0], new AbortController().signal);
   assert.throws(run(0), { name: "Snooze", count: false, afterS: 1 });
+  assert.equal(warn.mock.callCount(), 0, "this is normal during a deployment");
   nowMs = 299_000;
   assert.throws(run(0), { name: "Snooze", count: false });
+  assert.equal(warn.mock.callCount(), 1);
   nowMs = 300_000;
   assert.throws(run(0), { name: "UnknownTask", message: 'queue q has no handler named "constructor"; it has refund' });
   assert.throws(run(6), { name: "Snooze", count: false });

@@ -745,7 +745,7 @@ def test_lanes_share_what_is_not_reserved() -> None:
         return [Task(f"q{index}", print, Kind.THREAD, reserved_slots=slots) for index, slots in enumerate(reserved)]
 
     assert [(lane.queues, lane.slots) for lane in lanes_of(tasks(0, 2, 0), 5)] == [(("q1",), 2), (("q0", "q1", "q2"), 3)]
-    assert [(lane.queues, lane.slots) for lane in lanes_of(tasks(2, 3), 5)] == [(("q0",), 2), (("q1",), 3)]
+    assert [(lane.queues, lane.slots) for lane in lanes_of(tasks(2, 3), 5)] == [(("q0",), 2), (("q1",), 3), (("q0", "q1"), 0)]
     for reserved, slots in (((3, 3), 5), ((5, 0), 5)):
         with pytest.raises(ValueError, match="slots"):
             lanes_of(tasks(*reserved), slots)

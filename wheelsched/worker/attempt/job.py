@@ -500,7 +500,12 @@ class Job(Generic[P_co]):
         with self._signs.saving(step.name, has_run=not has_not_run(returned)):
             yield encode_step_result(step.name, returned, schema)
 
+    def _require_single(self) -> None:
+        if self._signs.is_batched:
+            raise RuntimeError("steps, checkpoints and acknowledge are not available in a batch; use a handler that takes one job")
+
     def _own_checkpoints(self) -> Checkpoints:
+        self._require_single()
         with _CREATING_CHECKPOINTS:
             if self._checkpoints is None:
                 if encoded_part(stored := bytes(self._claimed.checkpoint_raw)) is not None:
@@ -515,6 +520,7 @@ class Job(Generic[P_co]):
             self._checkpoints = Checkpoints(decoded)
 
     def _send(self, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
+        self._require_single()
         if self._signs.link is None:
             raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
         if checkpoint is None and self._signs.has_skipped_steps() and not self._signs.is_acknowledged:

@@ -82,6 +82,8 @@ class Signs:
     is_interruptible = False
     # False for a job that runs in place. No later attempt reads its checkpoint.
     is_stored = True
+    # Whether the handler takes a batch. It may be called twice with a job, so it can neither save steps nor acknowledge.
+    is_batched = False
     log: JobLog | None = None
     steps: Steps | None = None
     transactions: Transactions | None = None

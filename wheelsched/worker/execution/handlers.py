@@ -32,6 +32,13 @@ class Running:
     scope: Scope = field(default_factory=Scope)
 
 
+def failed_to_start(error: Exception) -> Running:
+    """Return a handler that has already ended with `error`."""
+    failed = asyncio.get_running_loop().create_future()
+    failed.set_exception(error)
+    return Running(failed, lambda: None)
+
+
 class Starter(Protocol):
     def start(self, handler: Handler, job: Job) -> Running:
         """Raises what the system says where it has no thread left."""

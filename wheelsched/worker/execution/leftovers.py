@@ -28,7 +28,8 @@ class Leftovers:
         self._processes_before = system.process_tree([os.getpid()])
 
     def add_abandoned(self, scope: Scope) -> None:
-        self._abandoned.append(scope)
+        if scope not in self._abandoned:  # The attempts of a batch share one.
+            self._abandoned.append(scope)
 
     def count_stuck(self, for_s: float) -> int:
         """Count the abandoned handlers that still run, and the calls of `asyncio.to_thread` that were given up more than `for_s` ago."""

@@ -25,6 +25,10 @@ class _Call(Future[Any]):
 
 
 class DefaultExecutor(ThreadPoolExecutor):
+    def allow(self, threads: int) -> None:
+        """Raise the limit on threads to at least this many. The base class has no public way to do so."""
+        self._max_workers = max(self._max_workers, threads)
+
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         call = super().submit(function, *args, **kwargs)
         call.__class__ = _Call  # The base class offers no way to choose the class of its futures.

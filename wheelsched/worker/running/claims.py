@@ -18,6 +18,7 @@ from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.host.stalls import StallWatch
 from wheelsched.worker.running.attempts import Attempts
+from wheelsched.worker.running.capacity import Capacity
 from wheelsched.worker.running.lanes import Claimer, Lane, is_invalid_claim
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.stop_state import StopState
@@ -38,7 +39,10 @@ EXTRA_CLAIMS_MAX: Final = 2
 class ClaimLoops:
     """The loops that keep a worker's slots filled. `started_count` is the number of jobs that they have started."""
 
-    def __init__(self, settings: WorkerSettings, client: AsyncClient, attempts: Attempts, stop: StopState, counts: Counter[str]) -> None:
+    def __init__(
+        self, settings: WorkerSettings, client: AsyncClient, attempts: Attempts, stop: StopState, counts: Counter[str], capacity: Capacity
+    ) -> None:
+        self._capacity = capacity
         self._settings = settings
         self._client = client
         self._attempts = attempts
@@ -100,7 +104,7 @@ class ClaimLoops:
                     lane.extra_claims += 1
                     claiming.create_task(self._claim_backlog(claimer), name=f"extra claims {lane.name}")
             has_jobs, has_waited = bool(jobs), not reports and (claimer.is_alone or not in_turn)
-            if not jobs and has_waited and mono_ms() - asked_at_ms < EMPTY_ANSWER_MS_MIN:
+            if not jobs and has_waited and mono_ms() - asked_at_ms < EMPTY_ANSWER_MS_MIN and not self._capacity.has_shrunk(asked_at_ms):
                 failures += 1
                 await self._stop.pause(self._backoff.wait_s(failures, self._rng))
             elif jobs or has_waited or claimer.is_alone:
@@ -165,7 +169,7 @@ class ClaimLoops:
         return not self._stop.stopping.done()
 
     async def _poll(self, claimer: Claimer, *, slots: int, reports: bool, waits: bool) -> Sequence[ClaimedJob]:
-        """Return the jobs of one claim, or none if the shutdown broke it off. The server then takes its jobs back.
+        """Return the jobs of one claim, or none if a shutdown or a loss of slots broke it off. The server then takes its jobs back.
 
         A claim that carries `reports` does not wait for jobs, because the response to the reports would wait as long.
         """
@@ -173,7 +177,7 @@ class ClaimLoops:
         if settings.limits.max_jobs is not None:
             slots = min(slots, max(1, settings.limits.max_jobs - self.started_count))
         wanted: dict[str, Any] = {"jobs_max": slots, "lease_s": settings.lease_s, "worker": settings.worker, "fetch_blobs": False}
-        wanted["slots"], wanted["enforces_timeouts"] = settings.slots, True
+        wanted["slots"], wanted["enforces_timeouts"] = self._capacity.slots, True
         queues = claimer.queues
         if reports:
             call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, queues, **wanted))
@@ -183,7 +187,8 @@ class ClaimLoops:
         stalls = self.stalls.count
         try:
             # Jobs in a response that is already on its way would be lost to their leases, so a busy worker waits for that response.
-            jobs = await self._stop.unless_stopped(call, lingers=reports or not waits) or ()
+            lingers = reports or not waits
+            jobs = await self._stop.unless_stopped(call, lingers=lingers, unless=() if lingers else (self._capacity.shrunk,)) or ()
         except OutcomeUnknown:
             if self.stalls.count == stalls:
                 raise
@@ -197,20 +202,26 @@ class ClaimLoops:
         return ()
 
     async def _take(self, jobs: Sequence[ClaimedJob], lane: Lane, *, asked_at_ms: int) -> None:
-        """Start the jobs of a response. Release those that have no handler here, and all of them if the worker is stopping."""
+        """Start the jobs of a response. Release those that have no handler or no slot here, and all if the worker is stopping."""
         self._counts["claimed"] += len(jobs)
         queues = () if self._stop.stopping.done() else self._attempts.tasks
-        if wanted := [claimed for claimed in jobs if claimed.queue in queues]:
+        wanted = [claimed for claimed in jobs if claimed.queue in queues]
+        self._capacity.update()  # Another thread may have just paused the worker.
+        if self._capacity.has_shrunk(asked_at_ms):
+            del wanted[max(0, lane.slots - lane.running) :]
+        if wanted:
             self.started_count += len(wanted)
             self._attempts.start(wanted, lane, asked_at_ms=asked_at_ms)
         if (max_jobs := self._settings.limits.max_jobs) is not None and self.started_count >= max_jobs:
             self._stop.begin_restart(f"it has started {self.started_count} jobs, and max_jobs is {max_jobs}")
         if len(wanted) < len(jobs):
+            started = {claimed.lease_token for claimed in wanted}
             async with asyncio.TaskGroup() as releasing:
                 for claimed in jobs:
-                    if claimed.queue not in queues:
+                    if claimed.lease_token not in started:
                         releasing.create_task(self._attempts.release(claimed), name=f"release {claimed.job_id}")
 
 
 def _warn_of_exhaustion(lane: Lane) -> None:
-    log.warning("slots_exhausted", lane=lane.name, slots=lane.slots, waited_s=SLOTS_WARNING_S)
+    if lane.slots:  # A paused worker's lanes have none.
+        log.warning("slots_exhausted", lane=lane.name, slots=lane.slots, waited_s=SLOTS_WARNING_S)

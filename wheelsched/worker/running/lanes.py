@@ -9,6 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
 from wheelsched.core.errors import InvalidRequest, WheelschedError
+from wheelsched.worker.tasks.batch_task import BatchTask
+from wheelsched.worker.tasks.router import members_of
 from wheelsched.worker.tasks.task import Task
 
 # The server accepts this many queues in one claim.
@@ -70,7 +72,7 @@ class Lane:
 
 
 def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[Lane]:
-    """Return a lane for each queue with reserved slots, and one with the remaining slots for all queues.
+    """Return a lane for each queue with reserved slots, and last one with the remaining slots for all queues, even if none remain.
 
     Raise ValueError if the reserved slots leave none for a queue that has no reservation.
     """
@@ -80,9 +82,22 @@ def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[Lane]:
     if shared < 0 or (shared == 0 and unserved):
         raise ValueError(f"only {shared} of the {slots} slots are unreserved; increase slots or reduce reserved_slots")
     lanes = [Lane(task.queue, (task.queue,), task.reserved_slots) for task in tasks if task.reserved_slots]
-    if shared:
-        lanes.append(Lane("shared", tuple(task.queue for task in tasks), shared))
-    return lanes
+    return [*lanes, Lane("shared", tuple(task.queue for task in tasks), shared)]
+
+
+def room_of(lanes: Iterable[Lane], queue: str) -> int:
+    """Return how many of a queue's jobs the lanes can hold at once."""
+    return sum(lane.slots for lane in lanes if queue in lane.queues)
+
+
+def check_batches_fit(tasks: Iterable[Task[Any]], lanes: Sequence[Lane]) -> None:
+    """Raise ValueError if a batch could never reach its size."""
+    for task in members_of(tasks):
+        if isinstance(task, BatchTask) and (size := task.limits.max_size) > (room := room_of(lanes, task.queue)):
+            raise ValueError(
+                f"task {task._title!r}: max_size is {size}, but each job takes a slot and its queue can use only {room}; "
+                f"give the app {2 * size} slots, so that one batch gathers while another runs, or lower max_size"
+            )
 
 
 class Claimer:

@@ -23,6 +23,7 @@ from wheelsched.worker.attempt.flask_context import with_flask_context
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.scope import containing_exits
+from wheelsched.worker.execution.batches import Batches
 from wheelsched.worker.execution.handlers import Coroutines, Starter, Threads
 from wheelsched.worker.execution.interrupts import watching
 from wheelsched.worker.execution.pool import Processes
@@ -32,10 +33,12 @@ from wheelsched.worker.handover import Handover
 from wheelsched.worker.host import system
 from wheelsched.worker.host.gc_threshold import raised_gc_threshold
 from wheelsched.worker.running import attempts
+from wheelsched.worker.running.capacity import Capacity
 from wheelsched.worker.running.claims import ClaimLoops
-from wheelsched.worker.running.lanes import claimers_of, lanes_of
+from wheelsched.worker.running.lanes import check_batches_fit, claimers_of, lanes_of, room_of
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.stop_state import RESPONSE_WAIT_S, StopState
+from wheelsched.worker.running.throttle import Throttle
 from wheelsched.worker.tasks.dead_jobs import DeadHook, DeadJobs
 from wheelsched.worker.tasks.queue_settings import store_limits
 from wheelsched.worker.tasks.schedules import keep_schedules
@@ -86,14 +89,19 @@ class WorkerStatistics:
 class Runner:
     """Made on the loop it runs on; `run` returns when everything has ended, after `stop` was called."""
 
-    def __init__(self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks, on_dead: Sequence[DeadHook] = ()) -> None:
+    def __init__(
+        self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks, on_dead: Sequence[DeadHook], throttle: Throttle
+    ) -> None:
         self._hooks = hooks
         self._settings = settings
         self._tasks = tasks
         self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, codec=settings.codec, **settings.access)
         self._dead_jobs = DeadJobs(self._client, tasks, on_dead, hooks)
         tasks = {**tasks, **self._dead_jobs.tasks}
-        lanes = lanes_of(tasks.values(), settings.slots)
+        self._lanes = lanes = lanes_of(tasks.values(), settings.slots)
+        check_batches_fit(tasks.values(), lanes)
+        self._capacity = Capacity(throttle, lanes, self._on_capacity_changed)
+        self._batches: Batches | None = None
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()  # A signal may arrive in a job's context, which would label the shutdown's log.
@@ -117,7 +125,8 @@ class Runner:
         self._stop = StopState(lanes, settings.grace_s)
         self._stop_asked_at_ms: int | None = None
         self._attempts = attempts.Attempts(settings, self._client, tasks, self._starters, lanes, self._counts)
-        self._claims = ClaimLoops(settings, self._client, self._attempts, self._stop, self._counts)
+        self._claims = ClaimLoops(settings, self._client, self._attempts, self._stop, self._counts, self._capacity)
+        self._stop.stopping.add_done_callback(lambda _: self._on_capacity_changed())
         self._stop.shutdown.add_done_callback(lambda _: self._attempts.limit_releases(settings.grace_s))
         self.leftovers = self._attempts.leftovers
         self.unreleased = self._attempts.unreleased
@@ -136,6 +145,23 @@ class Runner:
             self._attempts.signal_shutdown(ShutdownStage.REQUESTED)
         with suppress(RuntimeError):  # the loop is closed: it has ended already
             self._loop.call_soon_threadsafe(self._stop.begin_shutdown, context=self._context)
+
+    def check_slots(self, slots: int) -> None:
+        """Raise ValueError if the reservations need more than this many slots."""
+        lanes_of(self._attempts.tasks.values(), slots)
+
+    def on_throttled(self) -> None:
+        """Apply a change of the throttle. This is safe in any thread and in a signal handler."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._capacity.update, context=self._context)
+
+    def _on_capacity_changed(self) -> None:
+        self._attempts.reports_pending_max = max(attempts.REPORTS_PENDING_MAX, self._capacity.slots)
+        if self._batches is not None:
+            self._batches.on_room_changed()
+
+    def _room_of(self, queue: str) -> int:
+        return 0 if self._stop.stopping.done() else room_of(self._lanes, queue)
 
     def kill_children(self) -> None:
         """Kill the pool processes and the programs of running handlers, because the worker is about to exit."""
@@ -165,6 +191,8 @@ class Runner:
         try:
             hooks = with_flask_context(self._hooks)  # A start hook may have pushed that context.
             self._starters |= {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks)}
+            self._starters[Kind.BATCH] = self._batches = Batches(self._starters, self._room_of)
+            self._capacity.update()
             self.leftovers.begin()
             with (
                 containing_exits(self._loop),

@@ -60,11 +60,17 @@ class StopState:
         """Sleep for `wait_s`, or until the worker stops."""
         await asyncio.wait((self.stopping,), timeout=wait_s)
 
-    async def unless_stopped(self, call: Coroutine[Any, Any, T], *, lingers: bool = False) -> T | None:
-        """Return the result of `call`, or None if the worker stopped first. With `lingers`, the call gets a moment to finish even then."""
+    async def unless_stopped(
+        self, call: Coroutine[Any, Any, T], *, lingers: bool = False, unless: Sequence[asyncio.Future[None]] = ()
+    ) -> T | None:
+        """Return the result of `call`, or None if the worker stopped first or one of `unless` was done.
+
+        With `lingers`, the call gets a moment to finish even then.
+        """
         calling = asyncio.ensure_future(call)
         try:
-            await asyncio.wait((calling, self.stopping), return_when=asyncio.FIRST_COMPLETED)
+            ends: tuple[asyncio.Future[Any], ...] = (calling, self.stopping, *unless)
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if not calling.done() and (lingers or self.restart_reason is not None):
                 await asyncio.wait((calling,), timeout=RESPONSE_WAIT_S)
         finally:

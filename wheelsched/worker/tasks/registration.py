@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from wheelsched.client import NewSchedule
@@ -14,7 +15,8 @@ from wheelsched.core.limits import NAME_PATTERN
 from wheelsched.worker.attempt.retry_rules import RetryRules
 from wheelsched.worker.payloads.producer import Producer
 from wheelsched.worker.tasks.arguments import FunctionTypes
-from wheelsched.worker.tasks.signature import HandlerTypes, check_callable
+from wheelsched.worker.tasks.batch_task import BatchTask, checked_limits
+from wheelsched.worker.tasks.signature import BatchTypes, HandlerTypes, check_callable
 from wheelsched.worker.tasks.task import NAME_LABEL, Kind, Task, title_of
 from wheelsched.worker.tasks.task_options import checked_retry_on, checked_soft_timeout, checked_task_options
 
@@ -63,6 +65,7 @@ class Registration:
         self._retry_rules = RetryRules(policy, checked_retry_on(title, retry_on))
         self._other_queues = other_queues
         self._queue = queue
+        self._new_task: Callable[..., Task[Any]] = Task
         self._fields: dict[str, Any] = {
             "name": name,
             "timeout_s": options.get("timeout_s"),
@@ -73,6 +76,10 @@ class Registration:
             "queue_settings": {"max_concurrency_per_key": max_concurrency_per_key} if max_concurrency_per_key else {},
             "schedule": NewSchedule(title, queue, **options) if options.keys() - job_options.keys() else None,
         }
+
+    def take_batches(self, max_size: int, max_wait_s: Seconds) -> None:
+        """Make the handler one that takes a list of jobs."""
+        self._new_task = partial(BatchTask, limits=checked_limits(self.title, max_size, max_wait_s, self._fields["timeout_s"]))
 
     def tasks_for(
         self, handler: Any, kind_of: Callable[[Any], Kind], producer: Producer, read_types: Callable[[str, Any], HandlerTypes]
@@ -87,11 +94,11 @@ class Registration:
             "types": types,
             "retry_rules": self._retry_rules,
         }
-        task = Task(self._queue, function, other_queues=self._other_queues, **fields)
+        task = self._new_task(self._queue, function, other_queues=self._other_queues, **fields)
         if types.is_resolved:
             check_task(task)
         fields.update(schedule=None, reserved_slots=0)
-        return [task, *(Task(queue, function, **fields) for queue in self._other_queues)]
+        return [task, *(self._new_task(queue, function, **fields) for queue in self._other_queues)]
 
 
 def _check_limits_have_times(title: str, queue: str, options: Mapping[str, Any]) -> None:
@@ -108,6 +115,12 @@ def read_handler_types(title: str, handler: Any, local_names: Mapping[str, Any])
     """Check that `handler` takes a `Job`, and return its types. `local_names` are the variables that its annotations may refer to."""
     check_callable(title, handler)
     return HandlerTypes(title, handler, local_names)
+
+
+def read_batch_types(title: str, handler: Any, local_names: Mapping[str, Any]) -> HandlerTypes:
+    """Check that `handler` takes a list of jobs, and return the types of one, like `read_handler_types`."""
+    check_callable(title, handler)
+    return BatchTypes(title, handler, local_names)
 
 
 def check_task(task: Task[Any]) -> None:

@@ -82,6 +82,7 @@ class Kind(Enum):
     COROUTINE = "coroutine"
     THREAD = "thread"
     PROCESS = "process"
+    BATCH = "batch"  # Only a task's `_starter`. Its handler is still a coroutine or runs in a thread.
 
     __hash__ = object.__hash__  # Every attempt looks up its kind, and Enum's own hash is written in Python.
 
@@ -141,7 +142,7 @@ class Task(Generic[R, P]):
         self.other_queues = tuple(other_queues)
         self.name = name
         self.handler = handler
-        self.kind = kind
+        self.kind = self._starter = kind
         self.timeout_s = timeout_s
         self.soft_timeout_s = soft_timeout_s
         self.reserved_slots = reserved_slots

@@ -6,6 +6,7 @@ import { NAME_LABEL } from "../job-names.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import type { JobFilter } from "../jobs.js";
 import { stringify } from "../json.js";
+import { batching } from "./batch.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
@@ -150,11 +151,13 @@ export function byName<Payload = AnyPayloads[string]>(
     );
   }
   const refusals = new Refusals();
-  return (job, signal) => {
+  const routing: Handler<Payload> = (job, signal) => {
     const handler = job.name === undefined ? unnamed : named.get(job.name);
     if (handler) return handler(job, signal);
     const wanted = job.name === undefined ? "for a job without a name" : `named ${JSON.stringify(job.name)}`;
     const message = `queue ${job.queue} has no handler ${wanted}; it has ${[...named.keys()].sort().join(", ")}`;
     throw refusals.refusal(job, message);
   };
+  batching.sizes.set(routing, Math.max(0, ...[...named.values(), unnamed].map((handler) => (handler && batching.sizes.get(handler)) ?? 0)));
+  return routing;
 }

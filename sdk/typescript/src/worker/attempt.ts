@@ -59,6 +59,9 @@ export class Attempt {
   log: JobLog | undefined;
   /** Present once the handler has used a step or saved a checkpoint. */
   checkpoints: Checkpoints | undefined;
+  /** Present while the job is in a batch. A listener on the signal would count as the handler's seeing the abort. */
+  onStop: ((reason: StopReason) => void) | undefined;
+  #deadlineMs = 0;
   readonly #abort = new AbortController();
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;
@@ -95,7 +98,7 @@ export class Attempt {
     const { job } = this;
     const { signal } = this.#abort;
     this.#after(job.timeoutS * 1000, () => this.stop("timeout"));
-    const deadlineMs = performance.now() + job.timeoutS * 1000;
+    this.#deadlineMs = performance.now() + job.timeoutS * 1000;
     let ending: Ending;
     try {
       if (needsConfirmation) {
@@ -123,7 +126,7 @@ export class Attempt {
         this.#onStepEnded?.();
       };
       this.#ending = ending;
-      this.#timers.push(setTimeout(giveUp, Math.max(0, Math.min(PATIENCE_MS_MAX, (deadlineMs - performance.now()) / 2))));
+      this.#timers.push(setTimeout(giveUp, Math.max(0, Math.min(PATIENCE_MS_MAX, this.leftMs / 2))));
     } else {
       this.#end(ending);
     }
@@ -173,6 +176,20 @@ export class Attempt {
   /** Whether the handler may know of the abort, from its signal or from a refused step. */
   get mayHaveSeenAbort(): boolean {
     return this.#isAborted && (this.hasSkippedStep || this.#watch?.isSeen === true);
+  }
+
+  /** The time until the attempt's timeout. */
+  get leftMs(): number {
+    return this.#deadlineMs - performance.now();
+  }
+
+  /** Returns a function that gives the job a new copy of the payload as it is now. */
+  savePayload(): () => void {
+    const { job } = this;
+    const { blob } = job;
+    if (blob) return () => attachBlob(job, blob);
+    const json = stringify(job.payload ?? null);
+    return () => Object.assign(job, { payload: parse(json) });
   }
 
   confirm(): void {
@@ -239,6 +256,7 @@ export class Attempt {
     const abandonMs = ABANDON_MS[reason];
     if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#onStuck(reason), abandonMs));
     this.#abortOnce(reason);
+    this.onStop?.(reason);
     this.#resume?.();
   }
 
@@ -291,5 +309,5 @@ function attachBlob(job: ActiveJob, blob: Buffer): void {
     }
     return parsed.value;
   };
-  Object.defineProperties(job, { blob: { value: blob }, payload: { get } });
+  Object.defineProperties(job, { blob: { value: blob }, payload: { get, configurable: true } });
 }

@@ -95,12 +95,17 @@ export class Claimer {
     this.#isStopped = true;
     clearTimeout(this.#pauseTimer);
     const claims = [...this.#claims.keys()];
-    for (const claim of claims) if (claim.isLongPoll) claim.abort.abort();
+    this.endLongPoll();
     const timer = setTimeout(() => {
       for (const claim of claims) claim.abort.abort();
     }, RESPONSE_WAIT_MS);
     await Promise.all(this.#claims.values());
     clearTimeout(timer);
+  }
+
+  /** Ends the long poll, which may have asked for more jobs than there is now room for. The server takes its jobs back. */
+  endLongPoll(): void {
+    for (const claim of this.#claims.keys()) if (claim.isLongPoll) claim.abort.abort();
   }
 
   #startClaim(): boolean {

@@ -23,6 +23,11 @@ export class HandlerCalls {
     this.call = named[this.#name] as Call;
   }
 
+  /** Calls `action` in the same function as a handler. */
+  callAsHandler<Result>(action: () => Promise<Result>): Promise<Result> {
+    return (this.call as unknown as (action: unknown) => Promise<Result>)(action);
+  }
+
   /** Returns whether the calling code is one of these handlers, or is awaited by one. */
   isCaller(): boolean {
     const limit = Error.stackTraceLimit;

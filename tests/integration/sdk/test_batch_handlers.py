@@ -1,0 +1,367 @@
+"""Handlers that take a batch, in a real worker and in the testing helpers. The node's clock stands still."""
+
+import asyncio
+import threading
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+
+import pytest
+
+from wheelsched.client import Codec, NewJob
+from wheelsched.testing import open_test_node, perform, perform_batch
+from wheelsched.worker import App, Fatal, Job, Retry, current_job
+
+pytestmark = pytest.mark.blocking_allowed
+
+WAIT_S = 60
+ONCE = {"max_attempts": 1}
+KINDS = pytest.mark.parametrize("is_async", [True, False], ids=["coroutine", "thread"])
+
+
+@dataclass
+class Row:
+    number: int
+
+
+@pytest.fixture
+async def node():
+    async with open_test_node(serve=True) as node:
+        yield node
+
+
+def new_app(**options):
+    return App(**{"lease_s": 600, **options})
+
+
+def register(app, is_async, handler, **options):
+    async def coroutine(jobs):
+        return handler(jobs)
+
+    return app.batch("q", **{"max_wait_s": 60, **options})(coroutine if is_async else handler)
+
+
+@asynccontextmanager
+async def working(app, node):
+    serving = asyncio.create_task(app.serve(url=node.url))
+    try:
+        async with asyncio.timeout(2 * WAIT_S):
+            yield
+    finally:
+        app.stop()
+        await serving
+
+
+async def until(holds):
+    while not holds():  # noqa: ASYNC110
+        await asyncio.sleep(0.005)
+
+
+async def enqueue(node, payloads, **options):
+    return await node.client.jobs.create_many([NewJob("q", payload, **options) for payload in payloads])
+
+
+async def states(node, jobs):
+    return [(job.status, job.attempt) for job in [await node.client.jobs.get(job.job_id) for job in jobs]]
+
+
+def reported(app):
+    counts = app.statistics()
+    return counts.succeeded + counts.retryable_failures + counts.fatal_failures + counts.cancelled
+
+
+async def work_until_reported(app, node, count):
+    async with working(app, node):
+        await until(lambda: reported(app) == count)
+
+
+@KINDS
+async def test_each_job_gets_its_own_outcome(node, is_async):
+    app, sizes = new_app(), []
+
+    def handler(jobs):
+        sizes.append(len(jobs))
+        return [{"ok": 7, "fatal": Fatal("no"), "retry": Retry(60), "error": KeyError()}[job.payload] for job in jobs]
+
+    register(app, is_async, handler, max_size=4)
+    jobs = await enqueue(node, ["ok", "fatal", "retry", "error"])
+    await work_until_reported(app, node, 4)
+    assert await states(node, jobs) == [("SUCCEEDED", 1), ("DEAD", 1), ("RETRYING", 1), ("RETRYING", 1)]
+    assert sizes == [4] and (await node.client.jobs.get(jobs[0].job_id)).result == 7
+
+
+@KINDS
+@pytest.mark.parametrize("error", [ValueError, Fatal, SystemExit])
+async def test_a_poisoned_job_dies_alone_even_if_its_neighbours_have_one_attempt(node, is_async, error):
+    app, calls = new_app(), []
+
+    def handler(jobs):
+        calls.append(len(jobs))
+        if "poison" in [job.payload.pop("name") for job in jobs]:  # The second call must get the payload as it was sent.
+            raise error("poisoned")
+
+    register(app, is_async, handler, max_size=3)
+    jobs = await enqueue(node, [{"name": name} for name in ("a", "poison", "b")], retry=ONCE)
+    await work_until_reported(app, node, 3)
+    assert await states(node, jobs) == [("SUCCEEDED", 1), ("DEAD", 1), ("SUCCEEDED", 1)]
+    assert calls == [3, 1, 1, 1]
+
+
+async def test_a_partial_batch_runs_after_the_longest_wait(node):
+    app = new_app()
+    register(app, True, lambda jobs: None, max_size=10, max_wait_s=0.02)
+    jobs = await enqueue(node, [1, 2])
+    await work_until_reported(app, node, 2)
+    assert await states(node, jobs) == [("SUCCEEDED", 1)] * 2
+
+
+async def test_jobs_that_were_handed_out_before_run_alone(node):
+    app, sizes = new_app(), []
+    register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=10)
+    await enqueue(node, [1, 2])
+    for _ in range(2):
+        (claimed,) = await node.client.claim("q")
+        await node.client.release(claimed.lease_token, delay_s=1)
+    await node.advance(s=1)
+    await work_until_reported(app, node, 2)
+    assert sizes == [1, 1]
+
+
+@KINDS
+@pytest.mark.slow
+async def test_a_job_that_hangs_costs_its_neighbours_no_attempt(node, is_async):
+    app = new_app()
+
+    async def coroutine(jobs):
+        if any(job.payload == "hangs" for job in jobs):
+            await asyncio.Event().wait()
+
+    def function(jobs):
+        while any(job.payload == "hangs" and not job.should_stop for job in jobs):
+            threading.Event().wait(0.01)
+
+    app.batch("q", max_size=3, max_wait_s=0.02)(coroutine if is_async else function)
+    jobs = [*await enqueue(node, ["hangs"], retry=ONCE, timeout_s=1), *await enqueue(node, ["a", "b"], retry=ONCE)]
+    await work_until_reported(app, node, 3)
+    assert await states(node, jobs) == [("DEAD", 1), ("SUCCEEDED", 1), ("SUCCEEDED", 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sign", ["cancel_requested", "lease_lost"])
+async def test_stopping_one_job_does_not_interrupt_its_batch(node, sign):
+    app, calls = new_app(), []
+
+    @app.batch("q", max_size=2, max_wait_s=60)
+    async def handler(jobs):
+        calls.append(len(jobs))
+        (victim,) = [job for job in jobs if job.payload == "victim"]
+        if sign == "lease_lost":
+            await node.client.release(victim.lease_token, delay_s=3600)
+        else:
+            await node.client.jobs.cancel(victim.job_id)
+        victim.progress(1)  # This brings the next heartbeat forward.
+        await until(lambda: getattr(victim, sign) and victim._signs.stopped_for)
+        return [Retry() if job is victim else None for job in jobs]
+
+    jobs = await enqueue(node, ["victim", "other"])
+    async with working(app, node):
+        await until(lambda: app.statistics().succeeded == 1)
+    (victim, _), other = await states(node, jobs)
+    assert (calls, other) == ([2], ("SUCCEEDED", 1))
+    assert victim == "CANCELLED" if sign == "cancel_requested" else victim in ("SCHEDULED", "RETRYING")
+
+
+@pytest.mark.slow
+async def test_a_job_that_is_cancelled_while_its_batch_gathers_never_reaches_the_handler(node):
+    app, seen = new_app(), []
+    register(app, True, lambda jobs: seen.extend(job.payload for job in jobs), max_size=10)
+    jobs = await enqueue(node, ["victim", "other"])
+    async with working(app, node):
+        await until(lambda: app.statistics().running == 2)
+        await node.client.jobs.cancel(jobs[0].job_id)
+        for attempt in app._runner._attempts._by_token.values():
+            attempt.job.progress(1)
+        await until(lambda: app.statistics().cancelled == 1)
+    assert seen == ["other"] and await states(node, jobs) == [("CANCELLED", 1), ("SUCCEEDED", 1)]
+
+
+@pytest.mark.parametrize("change", [App.stop, App.pause, lambda app: setattr(app, "slots", 2)], ids=["stop", "pause", "lower"])
+async def test_a_batch_that_can_no_longer_grow_runs_at_once(node, change):
+    app, sizes = new_app(), []
+    register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=10)
+    jobs = await enqueue(node, [1, 2])
+    async with working(app, node):
+        await until(lambda: app.statistics().running == 2)
+        change(app)
+        async with asyncio.timeout(WAIT_S / 2):
+            await until(lambda: reported(app) == 2)
+    assert sizes == [2] and await states(node, jobs) == [("SUCCEEDED", 1)] * 2
+
+
+@KINDS
+async def test_the_end_of_the_grace_period_releases_a_running_batch(node, is_async):
+    app, calls = new_app(grace_s=0), []
+
+    async def coroutine(jobs):
+        calls.append(len(jobs))
+        await asyncio.Event().wait()
+
+    def function(jobs):
+        calls.append(len(jobs))
+        while not threading.Event().wait(0.005):
+            jobs[0].raise_if_stopped()
+
+    app.batch("q", max_size=3, max_wait_s=60)(coroutine if is_async else function)
+    jobs = await enqueue(node, [1, 2, 3], retry=ONCE)
+    async with working(app, node):
+        await until(lambda: calls)
+    assert calls == [3] and await states(node, jobs) == [("QUEUED", 0)] * 3
+
+
+async def test_a_batch_has_one_job_of_an_ordered_key(node):
+    app, calls = new_app(), []
+    register(app, True, lambda jobs: calls.append(sorted(job.payload for job in jobs)), max_size=2)
+    await node.client.queues.put("q", ordered_keys=True)
+    for payload in ("a1", "a2", "b1", "b2"):
+        await node.client.jobs.create("q", payload, job_key=payload[0])
+    await work_until_reported(app, node, 4)
+    assert calls == [["a1", "b1"], ["a2", "b2"]]
+
+
+def reverse(data):
+    return data[::-1]
+
+
+async def test_payloads_are_decoded_and_converted_and_a_wrong_one_dies_alone(node):
+    app, calls = new_app(codec=Codec(reverse, reverse)), []
+
+    @app.batch("q", max_size=3, max_wait_s=60)
+    def double(jobs: list[Job[Row]]) -> list[Row | Exception]:
+        calls.append(len(jobs))
+        return [Row(2 * job.payload.number) for job in jobs]
+
+    with app.using(node.client):
+        jobs = [await double.create(Row(1)), *await enqueue(node, ["no row"]), await double.create(Row(2))]
+        await work_until_reported(app, node, 3)
+    with app.using(node.client):
+        assert [await double.wait(jobs[0]), await double.wait(jobs[2])] == [Row(2), Row(4)]
+    assert calls == [2] and (await states(node, jobs))[1] == ("DEAD", 1)
+
+
+@KINDS
+async def test_hooks_run_once_for_each_call_and_see_only_shared_labels(node, is_async):
+    app, seen = new_app(), []
+
+    @app.around
+    def connect(job):
+        job.state.db = "connection"
+        seen.append(dict(job.labels))
+        yield
+
+    register(app, is_async, lambda jobs: [job.state.db for job in [current_job(), *jobs]][1:], max_size=2)
+    for customer in "ab":
+        await node.client.jobs.create("q", labels={"customer": customer, "region": "eu"})
+    assert [end.result for end in await node.work_off(app)] == ["connection"] * 2
+    assert seen == [{"region": "eu"}]
+
+
+async def test_a_hook_that_suppresses_an_error_does_not_skip_the_other_jobs(node):
+    app, done = new_app(), []
+
+    @app.around
+    def ignore_errors(job):
+        with suppress(ZeroDivisionError):
+            yield
+
+    register(app, True, lambda jobs: done.extend([1 / job.payload for job in jobs]), max_size=2)
+    await enqueue(node, [0, 1])
+    await node.work_off(app)
+    assert done == [1]
+
+
+async def test_work_off_gathers_batches_beside_other_handlers(node):
+    app, sizes = new_app(), []
+    many = register(app, False, lambda jobs: sizes.append(len(jobs)), max_size=3, name="many")
+    one = app.task("q", name="one")(lambda job: "alone")
+    await node.client.jobs.create_many([*(many.new(number) for number in range(5)), one.new()])
+    assert [end.status for end in await node.work_off(app)] == ["SUCCEEDED"] * 6
+    assert sum(sizes) == 5 and 1 < max(sizes) <= 3
+
+
+@KINDS
+async def test_a_batch_handler_runs_without_a_node(is_async):
+    app = new_app()
+    task = register(app, is_async, lambda jobs: [10 // job.payload for job in jobs], max_size=10)
+    ends = await perform_batch(task, [5, 0, 2])
+    assert [(end.outcome, end.result) for end in ends] == [("succeeded", 2), ("retryable_failure", None), ("succeeded", 5)]
+    assert (await perform(task, 5)).result == 2
+    with app.running_eagerly():
+        assert (await task.create(2)).result == 5
+        with pytest.raises(ZeroDivisionError):
+            await task.create(0)
+
+
+@pytest.mark.parametrize(
+    "returned", [[], [None] * 3, {"job": KeyError()}, iter([1, 2]), KeyError(), [Fatal, None]], ids=lambda value: type(value).__name__
+)
+async def test_outcomes_that_cannot_be_matched_with_jobs_are_neither_a_success_nor_repeated(returned):
+    calls = []
+    ends = await perform_batch(register(new_app(), True, lambda jobs: calls.append(len(jobs)) or returned, max_size=2), [1, 2])
+    assert calls == [2] and [(end.outcome, end.error["type"]) for end in ends] == [("fatal_failure", "ResultRefused")] * 2
+
+
+@pytest.mark.parametrize(("returned", "ignores"), [("INSERT 0 2", False), (2, False), ([1, 2], True)])
+async def test_other_values_and_ignored_results_are_a_success_without_a_result(returned, ignores):
+    ends = await perform_batch(register(new_app(), True, lambda jobs: returned, max_size=2, ignore_result=ignores), [1, 2])
+    assert [(end.outcome, end.result) for end in ends] == [("succeeded", None)] * 2
+
+
+@pytest.mark.parametrize(
+    "use", [lambda job: job.step_blocking("s", int), lambda job: job.save_checkpoint_blocking(1), Job.acknowledge_blocking]
+)
+async def test_steps_are_not_available(use):
+    ends = await perform_batch(register(new_app(), False, lambda jobs: use(jobs[0]), max_size=2), [1, 2])
+    assert all("not available in a batch" in end.error["message"] for end in ends)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        *(({"max_size": size}, "max_size") for size in (0, 1_001, 2.5, "3", True, None)),
+        *(({"max_size": 2, "max_wait_s": wait_s}, "max_wait_s") for wait_s in (-1, 61, "1", None, float("nan"))),
+        ({"max_size": 2, "max_wait_s": 5, "timeout_s": 5}, "below the timeout_s"),
+        ({"max_size": 2, "processes": True}, "process pool"),
+        ({"max_size": 2, "soft_timeout_s": 1}, "no soft_timeout_s"),
+    ],
+)
+def test_wrong_options_are_rejected_at_once(options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        App().batch("q", **options)(lambda jobs: None)
+
+
+def test_handlers_that_could_not_work_are_rejected_at_once():
+    def takes_one(job: Job[Row]): ...
+    def takes_many(jobs: list[Job]): ...
+    def takes_payloads(rows: list[Row]): ...
+
+    for handler in (takes_one, takes_payloads):
+        with pytest.raises(TypeError, match="would receive a list of jobs"):
+            App().batch("q", max_size=2)(handler)
+    with pytest.raises(TypeError, match=r"use @app\.batch"):
+        App().task("q")(takes_many)
+    with pytest.raises(ValueError, match="pass processes=False"):
+        App(processes=True).batch("q", max_size=2)(takes_many)
+    App(processes=True).batch("q", max_size=2, processes=False)(takes_many)
+
+
+async def test_a_worker_does_not_start_if_a_batch_cannot_fill_or_a_hook_replaces_payloads():
+    app = App(slots=10)
+    register(app, True, lambda jobs: None, max_size=11)
+    with pytest.raises(ValueError, match="give the app 22 slots"):
+        await app.serve()
+
+    @app.around(replaces_payload=True)
+    def convert(job):
+        yield
+
+    with pytest.raises(ValueError, match="cannot replace its payloads"):
+        await app.serve()
