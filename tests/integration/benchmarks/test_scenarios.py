@@ -188,6 +188,12 @@ RUNS = [
         measured("3,000 jobs: start to the first job", "3,000 jobs: CPU per job of the drain", "CPU per job, largest to smallest backlog"),
         soak=True,
     ),
+    Run(
+        "batches --jobs 1000 --sdk python",
+        measured("Python, batch: rate", "Python: time, batch to plain", "Python, 1,000 jobs: resume, until a job runs"),
+        soak=True,
+        need=need_peers,
+    ),
     Run("rewind --jobs 1000 2000", measured("2,000 jobs: time", "time per job, largest to smallest size"), soak=True),
     Run("bulk_cancel --jobs 1000 2000", measured("2,000 jobs: time", "CPU time per job, largest to smallest backlog"), soak=True),
     Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
