@@ -3,6 +3,7 @@
 E2E_CELERY_DELAYED=100000 E2E_CELERY_PINGS=1000 E2E_CELERY_EVENTS_S=3600 pytest --timeout 0 tests/e2e/test_celery.py
 """
 
+import json
 import math
 import os
 import re
@@ -237,7 +238,7 @@ class TestOneWorker:
 
     def test_an_imported_schedule_runs_without_beat(self, shop, client, tmp_path):
         entry = {"task": "own_id", "schedule": 3_600, "args": ["imported"], "options": {"queue": "build:default"}}
-        (source := tmp_path / "celeryconfig.py").write_text(f"beat_schedule = {{'tick': {entry!r}}}")
+        (source := tmp_path / "beat.json").write_text(json.dumps({"tick": entry}))
         command = [
             sys.executable,
             "-m",

@@ -96,7 +96,7 @@ def test_a_command_that_retries_after_a_lost_response_counts_its_work(call, clie
 
 
 def test_an_import_says_how_many_schedules_it_left_unchanged(call, node, tmp_path):
-    command = ("import", "crontab", tmp_path / "crontab", "--apply", "--url", node.url)
+    command = ("import", "crontab", tmp_path / "crontab", "--zone", "UTC", "--apply", "--url", node.url)
     (tmp_path / "crontab").write_text("1 2 * * * one\n")
     assert "already had" not in call(*command)[1]
     (tmp_path / "crontab").write_text("1 2 * * * one\n1 2 * * * two\n")

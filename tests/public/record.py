@@ -330,7 +330,7 @@ FILES = {
     "SETTINGS": "node: {data_dir: $FOLDER/restored}\nhttp: {port: 0}\ncluster: {group_count: 8}\n",
     "JOBS": '{"queue": "mail", "delay_s": 60}\n',
     "SCHEDULES": '{"name": "digest", "cron": "@daily", "job_template": {"queue": "reports"}}\n',
-    "CRONTAB": "30 3 * * * /usr/bin/backup\n",
+    "CRONTAB": "CRON_TZ=UTC\n30 3 * * * /usr/bin/backup\n",
 }
 
 

@@ -19,7 +19,7 @@ FIRST_DAY, LAST_DAY = date(2027, 12, 1), date(2028, 4, 1)
 
 
 def the_settings(**given: object) -> ImportSettings:
-    return ImportSettings(ZONES, NOW_MS, **given)  # type: ignore[arg-type]
+    return ImportSettings(ZONES, NOW_MS, **{"zone": "UTC", **given})  # type: ignore[arg-type]
 
 
 def only(plan: ImportPlan) -> ScheduleToImport:

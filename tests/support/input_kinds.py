@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -134,20 +135,6 @@ CRONJOB_JSON = """\
   "spec": {"schedule": "5 4 * * *", "startingDeadlineSeconds": 600,
    "jobTemplate": {"spec": {"template": {"spec": {"containers": [{"image": "shop:1", "args": ["données"]}]}}}}}}]}
 """
-CELERY_MODULE = """\
-from datetime import timedelta
-from celery.schedules import crontab
-app = Celery("shop", timezone="Europe/Berlin", task_routes={"shop.*": {"queue": "slow"}}, task_time_limit=15 * 60)
-def entry(task, when, *args):
-    return {"task": f"shop.{task}", "schedule": when, "args": args}
-app.conf.beat_schedule = {
-    "report": entry("report", crontab(5, hour="4", day_of_week="mon-fri"), "données", 1.5),
-    "old": {"task": "old", "schedule": 600, "options": {"expires": 60}},
-}
-app.conf.beat_schedule.pop("old")
-for name, minutes in [("sweep", 5)]:
-    app.conf.beat_schedule |= {name: entry(name, timedelta(minutes=minutes))}
-"""
 CELERY_JSON = """\
 {"timezone": "Europe/Berlin", "task_time_limit": 900, "task_routes": {"shop.*": "slow"}, "beat_schedule": {
  "report": {"task": "shop.report", "schedule": {"crontab": {"minute": 5, "hour": "4"}}, "args": ["données", 1.10]},
@@ -158,21 +145,9 @@ CELERY_DUMP = """\
  {"model": "django_celery_beat.periodictask", "pk": 1,
   "fields": {"name": "données", "task": "t", "crontab": 1, "args": "[1.10]", "start_time": "2026-01-01T00:00:00Z", "expire_seconds": 9}}]
 """
-DAG_FILE = """\
-import pendulum
-from datetime import datetime, timedelta
-from airflow.decorators import dag
-default_args = {"owner": "données", "start_date": pendulum.datetime(2026, 1, 1, tz="Asia/Tokyo")}
-with DAG("nightly", schedule="5 4 * * *", default_args=default_args, catchup=False, max_active_runs=1):
-    pass
-@dag(schedule_interval=timedelta(hours=2), start_date=datetime(2026, 1, 1), end_date=datetime(2030, 1, 1))
-def sweep():
-    pass
-sweep()
-"""
 DAG_EXPORT = """\
 [2026-11-05T08:00:00.100+0000] {plugins.py:37} INFO - données
-[{"dag_id": "nightly", "timetable_summary": "5 4 * * *", "timezone": "Asia/Tokyo", "next_dagrun_run_after": "2026-11-05T19:05:00Z"},
+[{"dag_id": "nightly", "timetable_summary": "5 4 * * *", "dag_run_timeout": "PT2H", "next_dagrun_run_after": "2026-11-06T04:05:00Z"},
  {"dag_id": "sweep", "schedule_interval": {"__type": "TimeDelta", "days": 0, "seconds": 7200}, "is_paused": "False", "max_active_runs": 1}]
 """
 SETTINGS = """\
@@ -210,42 +185,9 @@ KINDS = [
         times,
         ["every 600 s UTC", "5 3 * * * Asia/Tokyo", "5 4 * * SUN Asia/Tokyo", "every 86400 s UTC", "7 1 * * * UTC", "9 2 * * * UTC"],
     ),
-    Kind(
-        "celery-module",
-        CELERY_MODULE,
-        importer(read_celery_beat),
-        times,
-        ["5 4 * * MON-FRI Europe/Berlin", "every 300 s UTC"],
-        located=r"line \d+|no beat_schedule",
-    ),
-    Kind(
-        "celery-json",
-        CELERY_JSON,
-        importer(read_celery_beat),
-        times,
-        ["5 4 * * * Europe/Berlin", "every 300 s UTC"],
-        None,
-        located=r"line \d+|no beat_schedule",
-    ),
-    Kind(
-        "celery-dump",
-        CELERY_DUMP,
-        importer(read_celery_beat),
-        times,
-        ["5 4 * * * Europe/Berlin"],
-        None,
-        located=r"line \d+|no beat_schedule",
-    ),
-    Kind("dag-file", DAG_FILE, importer(read_airflow), times, ["5 4 * * * Asia/Tokyo", "every 7200 s UTC"], located=r"line \d+|no DAG"),
-    Kind(
-        "dag-export",
-        DAG_EXPORT,
-        importer(read_airflow),
-        times,
-        ["5 4 * * * Asia/Tokyo", "every 7200 s UTC"],
-        None,
-        located=r"line \d+|no DAG",
-    ),
+    Kind("celery-json", CELERY_JSON, importer(read_celery_beat), times, ["5 4 * * * Europe/Berlin", "every 300 s UTC"], None),
+    Kind("celery-dump", CELERY_DUMP, importer(read_celery_beat), times, ["5 4 * * * Europe/Berlin"], None),
+    Kind("dag-export", DAG_EXPORT, importer(partial(read_airflow, catchup=False)), times, ["5 4 * * * UTC", "every 7200 s UTC"], None),
     Kind(
         "settings",
         SETTINGS,

@@ -13,7 +13,7 @@ from wheelsched.cron.importers import ImportSettings, read_crontab
 from wheelsched.testing import open_test_node
 
 TEXT = "0 3 * * * backup\n0 4 * * * report\n"
-BACKUP, REPORT = (schedule.name for schedule in read_crontab(TEXT, ImportSettings(ZoneData.of_package(), 0)).schedules)
+BACKUP, REPORT = (schedule.name for schedule in read_crontab(TEXT, ImportSettings(ZoneData.of_package(), 0, zone="UTC")).schedules)
 
 
 class Machine:

@@ -72,7 +72,7 @@ async def test_a_command_goes_on_when_nobody_reads_it_any_more(tmp_path: Path) -
         jobs = [await node.create("mail", delay_s=60) for _ in range(12)]
         assert await unread(node, "jobs", "cancel", *(f"job_{job.job_id.hex()}" for job in jobs)) == 0
         assert {await node.status(job) for job in jobs} == {"CANCELLED"}
-        assert await unread(node, "import", "crontab", str(tmp_path / "crontab"), "--apply") == 0
+        assert await unread(node, "import", "crontab", str(tmp_path / "crontab"), "--zone", "UTC", "--apply") == 0
         assert len((await asyncio.to_thread(NodeConnection(node.url).get, "/v1/schedules"))["schedules"]) == 9
 
 

@@ -105,7 +105,7 @@ def test_the_plan_has_the_schedule_that_beat_would_run(tmp_path):
     for name, text in {"__init__": "", "celery": SHOP, "tasks": TASKS}.items():
         (tmp_path / "shop" / f"{name}.py").write_text(text)
     result = run_import(tmp_path, "--app", "shop", "--json")
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == 1, result.stderr
     assert "starting the shop" in result.stderr
     plan = json.loads(result.stdout)
     specs = {schedule["source_name"]: schedule["spec"] for schedule in plan["schedules"]}
@@ -116,7 +116,7 @@ def test_the_plan_has_the_schedule_that_beat_would_run(tmp_path):
     assert found == {
         "sync-eu": (300, "region-eu", 45, None),
         "sync-us": (300, "region-us", 45, None),
-        "rounded": (3_600, "low", 600, 30),
+        "rounded": ("0 * * * *", "low", 600, 30),
         "ping": (10, "shop", 600, 5),
         "shop.celery.ping(text='monday')": ("30 7 * * MON", "shop", 600, None),
         "report": ("*/15 9-11 1,15 * *", "reports", 120, None),

@@ -72,7 +72,7 @@ def schedules(node: ScriptedNode) -> Schedules:
 
 def test_the_plan_is_told_and_nothing_is_created(call_import: Call, schedules: Schedules, crontab: Path) -> None:
     code, out, _ = call_import("crontab", crontab)
-    assert code == 0 and not schedules.specs
+    assert code == 1 and not schedules.specs
     assert "2026-11-06 03:30, 11-07 03:30, 11-08 03:30" in out and "2026-11-05 09:10, 09:20" in out
     assert "problem: line 4: @reboot is not a time" in out
     assert "2 schedules, 1 problem" in out and "nothing was created; use --apply to create the schedules" in out
@@ -81,7 +81,7 @@ def test_the_plan_is_told_and_nothing_is_created(call_import: Call, schedules: S
 def test_json_is_one_document(call_import: Call, crontab: Path) -> None:
     code, out, _ = call_import("crontab", crontab, "--json", "--shadow", "--queue", "ops", "--prefix", "web1-", "--zone", "Europe/Berlin")
     plan = json.loads(out)
-    assert code == 0 and plan["source"] == "crontab"
+    assert code == 1 and plan["source"] == "crontab"
     assert [schedule["name"].rpartition("-")[0] for schedule in plan["schedules"]] == ["web1-backup", "web1-sweep"]
     assert all(schedule["spec"]["shadow"] and schedule["spec"]["job_template"]["queue"] == "ops" for schedule in plan["schedules"])
     assert plan["problems"][0]["place"] == "line 4" and plan["problems"][0]["remedy"]
@@ -90,11 +90,12 @@ def test_json_is_one_document(call_import: Call, crontab: Path) -> None:
 def test_strict_exits_with_1_and_creates_nothing(call_import: Call, schedules: Schedules, crontab: Path) -> None:
     code, out, _ = call_import("crontab", crontab, "--strict", "--apply")
     assert code == 1 and not schedules.specs and "nothing was created because of --strict" in out
-    crontab.write_text("1 2 * * * x\n")
+    crontab.write_text("CRON_TZ=UTC\n1 2 * * * x\n")
     assert call_import("crontab", crontab, "--strict", "--apply")[0] == 0 and schedules.specs
 
 
 def test_apply_puts_each_schedule_and_twice_the_same(call_import: Call, node: ScriptedNode, schedules: Schedules, crontab: Path) -> None:
+    crontab.write_text(CRONTAB.replace("@reboot", "#"))
     planned = json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]
     code, out, _ = call_import("crontab", crontab, "--apply", "--shadow")
     assert code == 0 and f"2 schedules stored at {node.url} in shadow mode" in out
@@ -104,6 +105,14 @@ def test_apply_puts_each_schedule_and_twice_the_same(call_import: Call, node: Sc
     assert json.loads(out)["applied"] == [{"name": name, "version": 1} for name in first]
     assert {name: {**spec, "shadow": True} for name, spec in schedules.specs.items()} == first
     assert "stop the old scheduler" in call_import("crontab", crontab, "--apply")[1]
+
+
+def test_an_incomplete_import_fails_and_does_not_say_to_stop_the_old_scheduler(
+    call_import: Call, schedules: Schedules, crontab: Path
+) -> None:
+    code, out, _ = call_import("crontab", crontab, "--apply")
+    assert (code, len(schedules.specs)) == (1, 2)
+    assert "the import is incomplete" in out and "stop the old scheduler" not in out
 
 
 def test_refusals_are_told_with_exit_code_1(call_import: Call, schedules: Schedules, crontab: Path) -> None:
@@ -117,7 +126,7 @@ def test_refusals_are_told_with_exit_code_1(call_import: Call, schedules: Schedu
 
 @pytest.mark.slow
 def test_a_node_that_goes_away_ends_it_with_exit_code_5(call_import: Call, schedules: Schedules, crontab: Path) -> None:
-    crontab.write_text("".join(f"1 2 * * * x{number}\n" for number in range(100)))
+    crontab.write_text("CRON_TZ=UTC\n" + "".join(f"1 2 * * * x{number}\n" for number in range(100)))
     names = [schedule["name"] for schedule in json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]]
     schedules.refuses = {name: problem("unavailable", 503, "no quorum") for name in names[20:]}
     code, _, err = call_import("crontab", crontab, "--apply")
@@ -126,8 +135,8 @@ def test_a_node_that_goes_away_ends_it_with_exit_code_5(call_import: Call, sched
 
 
 def test_the_other_sources(call_import: Call, tmp_path: Path) -> None:
-    beat = tmp_path / "celery.py"
-    beat.write_text('timezone = "UTC"\nbeat_schedule = {"a": {"task": "t", "schedule": crontab(minute=7)}}\n')
+    beat = tmp_path / "beat.json"
+    beat.write_text('{"beat_schedule": {"a": {"task": "t", "schedule": {"crontab": {"minute": 7}}}}}')
     assert json.loads(call_import("celery-beat", beat, "--json")[1])["schedules"][0]["spec"]["cron"] == "7 * * * *"
     rules = tmp_path / "rules.json"
     rules.write_text('{"Rules": [{"Name": "a", "ScheduleExpression": "rate(1 hour)", "State": "ENABLED"}]}')
@@ -135,14 +144,14 @@ def test_the_other_sources(call_import: Call, tmp_path: Path) -> None:
     jobs = tmp_path / "jobs.yaml"
     containers = "{spec: {template: {spec: {containers: [{image: x}]}}}}"
     jobs.write_text(f"kind: CronJob\nmetadata: {{name: a}}\nspec:\n  schedule: 7 * * * *\n  jobTemplate: {containers}\n")
-    assert "7 * * * *" in call_import("k8s-cronjob", jobs)[1]
+    assert "7 * * * *" in call_import("k8s-cronjob", jobs, "--zone", "UTC")[1]
 
 
 def test_a_path_of_the_system_is_read_with_users(call_import: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "cron.d"
     folder.mkdir()
     file = folder / "backup"
-    file.write_text("1 2 * * * ada /bin/x\n")
+    file.write_text("CRON_TZ=UTC\n1 2 * * * ada /bin/x\n")
     assert json.loads(call_import("crontab", file, "--json")[1])["schedules"][0]["spec"]["job_template"]["payload"]["user"] == "ada"
     monkeypatch.chdir(folder)
     assert json.loads(call_import("crontab", "backup", "--json")[1])["schedules"][0]["spec"]["job_template"]["payload"]["user"] == "ada"
@@ -153,6 +162,7 @@ def test_a_path_of_the_system_is_read_with_users(call_import: Call, tmp_path: Pa
 @pytest.mark.parametrize(
     ("arguments", "code", "what"),
     [
+        (("crontab", "-", "--apply", "--prune"), 2, "--prune needs --source with a pipe"),
         (("crontab", "{tmp}/none"), 2, "none: No such file"),
         (("k8s-cronjob", "{tmp}/latin1"), 2, "line 1: byte 0xE9 is not UTF-8"),
         (("eventbridge", "{tmp}/broken"), 2, "line 1, column 2: not JSON"),

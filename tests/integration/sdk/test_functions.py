@@ -183,10 +183,21 @@ def test_the_run_of_an_imported_schedule_reaches_its_handler(node, style):
         app.function("celery", name="shop.purge")(lambda limit, days: limit + days)
     if style == "beside an unnamed handler":
         app.task("celery")(lambda job: "unnamed")
-    text = 'beat_schedule = {"purge": {"task": "shop.purge", "schedule": 60, "args": (1,), "kwargs": {"days": 30}}}'
+    text = '{"purge": {"task": "shop.purge", "schedule": 60, "args": [1], "kwargs": {"days": 30}}}'
     node.client.request("PUT", "/v1/schedules/purge", only(read_celery_beat(text, the_settings())).spec())
     node.advance(s=60)
     assert [end.result for end in node.work_off(app)] == [31]
+
+
+def test_an_imported_beat_entry_follows_the_retry_policy_of_its_handler(node):
+    app, calls = App(), []
+    app.function("celery", name="shop.bill", retry={"max_attempts": 1})(lambda: calls.append(1) or 1 / 0)
+    text = '{"bill": {"task": "shop.bill", "schedule": 86400}}'
+    node.client.request("PUT", "/v1/schedules/bill", only(read_celery_beat(text, the_settings())).spec())
+    for seconds in (86_400, 3_600):
+        node.advance(s=seconds)
+        node.work_off(app)
+    assert calls == [1]
 
 
 def test_a_periodic_function_is_called_without_arguments(node):

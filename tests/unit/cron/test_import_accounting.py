@@ -97,6 +97,10 @@ def test_a_line_that_is_only_partly_understood_is_a_problem(line: str, cause: st
     assert description.startswith("line 2: ") and cause in description, description
 
 
+def test_a_crontab_without_a_zone_is_a_problem() -> None:
+    assert "--zone" in refusal(read_crontab("5 3 * * * /bin/x\n", the_settings(zone=None)))
+
+
 def test_a_bare_percent_sign_gets_a_warning() -> None:
     schedule = only(crontab("5 3 * * * pg_dump shop > /backups/shop-$(date +%F).sql\n"))
     assert schedule.source_name == "pg_dump shop > /backups/shop-$(date +"
@@ -121,7 +125,7 @@ def test_only_crons_own_paths_decide_that_there_are_users(path: str, text: str, 
 @pytest.mark.parametrize("data", [b"# t\xe4gliche Sicherung\n5 3 * * * /opt/shop/backup\n", b"# Jobs\r5 3 * * * /opt/shop/backup\r"])
 def test_a_stray_byte_in_a_comment_and_cr_line_ends_lose_nothing(call_import: Call, tmp_path: Path, data: bytes) -> None:
     (tmp_path / "crontab").write_bytes(data)
-    code, out, _ = call_import("crontab", tmp_path / "crontab", "--json", "--strict")
+    code, out, _ = call_import("crontab", tmp_path / "crontab", "--json", "--zone", "UTC")
     assert code == 0 and [schedule["spec"]["cron"] for schedule in json.loads(out)["schedules"]] == ["5 3 * * *"]
 
 
@@ -193,7 +197,7 @@ def test_a_repeated_key_in_another_kind_of_object_does_no_harm() -> None:
         (CRONJOB + CRONJOB.replace("backup", "report"), "and again on line 15; separate manifests with a line of ---", ()),
         (CRONJOB + "kind: Service\n", "separate manifests with a line of ---", ()),
         (CRONJOB + '  schedule: "6 3 * * *"\n', "'schedule' appears twice, first on line 6 and again on line 13", ("backup",)),
-        (CRONJOB + "  timezone: Asia/Tokyo\n", "spec.timezone is not a field that Kubernetes knows; write timeZone", ("backup",)),
+        (CRONJOB + "  timezone: Asia/Tokyo\n", "spec.timezone (line 13) is not a known field here; did you mean timeZone?", ("backup",)),
         (CRONJOB.replace("5 3", "5 24"), "hour 24 is out of range", ("backup",)),
         (template(CRONJOB.replace("shop:1", "shop:${TAG}")), "${TAG}; process the template first", ("backup",)),
         (CRONJOB.replace("backup", '"{{ .Release.Name }}-backup"'), "helm template", ()),
@@ -214,8 +218,8 @@ def test_a_document_without_a_kind_or_a_schedule_is_skipped() -> None:
     assert only(plan).name == "backup" and plan.skipped == 1
 
 
-def test_a_member_in_the_wrong_place_gets_a_warning() -> None:
-    assert only(cronjobs(CRONJOB + "  backoffLimit: 0\n")).warnings == ("not imported: spec.backoffLimit",)
+def test_a_member_in_the_wrong_place_is_a_problem() -> None:
+    assert "spec.backoffLimit (line 13) is not a known field" in refusal(cronjobs(CRONJOB + "  backoffLimit: 0\n"))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Airflow's exports, and DAG files that are read without running them."""
+"""Airflow's exports."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.imports_reference import only, refusal, the_settings
+from tests.harness.node import open_test_node
+from tests.support.imports_reference import NOW_MS, only, put, refusal, the_settings
+from wheelsched.client import AsyncClient
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.cron.importers import ImportPlan, read_airflow
-
-TOKYO = 'pendulum.datetime(2026, 1, 1, tz="Asia/Tokyo")'
 
 
 def read(text: str, **settings: Any) -> ImportPlan:
@@ -19,7 +20,7 @@ def read(text: str, **settings: Any) -> ImportPlan:
 
 
 def exported(timetable: str, **members: Any) -> str:
-    return json.dumps({"dag_id": "nightly", "timetable_summary": timetable, **members})
+    return json.dumps({"dag_id": "nightly", "timetable_summary": timetable, "catchup": False, **members})
 
 
 @pytest.mark.parametrize("member", ["next_dagrun_run_after", "next_dagrun_create_after"])
@@ -31,8 +32,10 @@ def test_the_next_run_of_an_export_shows_that_its_zone_is_wrong(member: str) -> 
     assert only(read(text, zone="Asia/Tokyo")).time_zone == "Asia/Tokyo"
 
 
-def test_a_zone_that_cannot_be_checked_is_noted() -> None:
-    assert any("installation's default" in note.what for note in read(exported("20 1 * * *", timezone="UTC")).notes)
+def test_a_cron_expression_needs_a_zone_even_if_the_next_run_agrees() -> None:
+    """In winter, a DAG in London runs at the same times as one in UTC."""
+    assert "--zone" in refusal(read(exported("20 1 * * *", timezone="UTC", next_dagrun_run_after="2026-12-24T01:20:00Z"), zone=None))
+    assert only(read(exported("2:00:00"), zone=None)).every_s == 7_200
 
 
 def test_an_interval_is_anchored_at_the_next_run() -> None:
@@ -44,9 +47,12 @@ def test_an_interval_is_anchored_at_the_next_run() -> None:
     ("timetable", "cron"),
     [
         ("5 9 * * SAT-SUN", "5 9 * * SUN,SAT"),
-        ("5 22-2 * * *", "5 22,23,0-2 * * *"),
+        ("5 22-2 * * *", "5 0-2,22,23 * * *"),
         ("5 9 * * L5", "5 9 * * FRIL"),
         ("5 9 * * * 0", "5 9 * * *"),
+        ("0 9 1 * */1", "0 9 1 * SUN-SAT"),
+        ("0 9 1,L * *", "0 9 1,L * *"),
+        ("@quarterly", "0 0 1 */3 *"),
     ],
 )
 def test_the_syntax_of_croniter_is_translated(timetable: str, cron: str) -> None:
@@ -74,6 +80,8 @@ def test_log_lines_around_the_json_are_ignored(log: str) -> None:
         ("10 1 * * *, 40 2 * * *", "several cron expressions"),
         ("relativedelta(months=+1)", "a calendar interval"),
         ("AfterWorkdayTimetable", "neither a cron expression nor a timedelta"),
+        ("5 R * * *", "a random time"),
+        ("0 9 1-7 * MON#2", "combines #"),
         ("0 9 * * * 30", "the seconds field (the last) is '30'"),
     ],
 )
@@ -86,82 +94,75 @@ def test_a_missing_page_stops_pruning() -> None:
     assert len(plan.schedules) == 1 and "1 of 2 DAGs" in plan.unidentified[0].what
 
 
-@pytest.mark.parametrize(
-    ("text", "when", "zone"),
-    [
-        ('from airflow import DAG\nwith DAG("nightly", schedule="5 3 * * *"):\n    pass', "5 3 * * *", "UTC"),
-        (f'dag = DAG(dag_id="nightly", schedule_interval="@daily", start_date={TOKYO})', "@daily", "Asia/Tokyo"),
-        (f'args = {{"start_date": {TOKYO}}}\nDAG("nightly", schedule="@quarterly", default_args=args)', "0 0 1 */3 *", "Asia/Tokyo"),
-        ('DAG("nightly", schedule="@daily", start_date=datetime(2026, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo")))', "@daily", "Asia/Tokyo"),
-        ('DAG("nightly", schedule="@daily", start_date=pendulum.today("Asia/Tokyo").add(days=-1))', "@daily", "Asia/Tokyo"),
-        (
-            f'DAG("nightly", timetable=CronTriggerTimetable("5 3 * * *", timezone="Asia/Seoul"), start_date={TOKYO})',
-            "5 3 * * *",
-            "Asia/Seoul",
-        ),
-        ("import datetime as dt\n@dag(schedule=dt.timedelta(hours=2))\ndef nightly(): pass\nnightly()", "every 7200 s", "UTC"),
-        (
-            'def make(name, when):\n    return DAG(name, schedule=when)\nfor n in ["nightly"]: globals()[n] = make(n, "@daily")',
-            "@daily",
-            "UTC",
-        ),
-        (
-            'try: from airflow.sdk import DAG\nexcept ImportError: from airflow import DAG\nDAG("nightly", schedule="@daily")',
-            "@daily",
-            "UTC",
-        ),
-    ],
-)
-def test_a_dag_file_gives_the_times_and_the_zone(text: str, when: str, zone: str) -> None:
-    schedule = only(read(text))
-    assert (schedule.name, schedule.when, schedule.time_zone) == ("nightly", when, zone)
-
-
-def test_a_dag_file_gives_the_bounds_and_policies() -> None:
-    text = f'DAG("a", schedule="@daily", start_date={TOKYO}, end_date=datetime(2030, 1, 1), catchup=True, max_active_runs=1)'
-    spec = only(read(text, zone="Europe/Berlin")).spec()
-    assert (spec["time_zone"], spec["start_at"], spec["end_at"]) == ("Asia/Tokyo", "2025-12-31T15:00:00Z", "2029-12-31T23:00:00.001Z")
-    assert (spec["missed_runs"], spec["overlap"]) == ({"policy": "run_all"}, "buffer_one")
+def test_a_dag_file_is_rejected_with_the_export_to_use() -> None:
+    with pytest.raises(InvalidRequest, match=r"/api/v2/dags/DAG/details.*airflow dags details DAG -o json"):
+        read('from airflow import DAG\nDAG("nightly", schedule="5 3 * * *")')
 
 
 @pytest.mark.parametrize(
-    ("text", "what", "names"),
-    [
-        ('DAG("a", schedule=Variable.get("when"))', "Variable.get('when') is only known at run time", ("a",)),
-        ('DAG("a", schedule="@daily" if live else None)', "only known at run time", ("a",)),
-        ('from common import args\nDAG("a", schedule="@daily", default_args=args)', "args is imported from common", ("a",)),
-        ('if live: DAG("a", schedule="@daily")', "under the condition on line 1", ("a",)),
-        ('DAG("a", schedule="@daily", **more)', "more is only known", ("a",)),
-        ('dag = DAG("a", schedule="@daily")\ndag.catchup = True', "line 2 changes its catchup", ("a",)),
-        ('DAG("a")', "daily in Airflow 2 and never in Airflow 3", ("a",)),
-        ('@dag(schedule="@daily")\ndef a(): pass\nregister(a)', "cannot be followed", ("a",)),
-        ('DAG(f"a-{stage}", schedule="@daily")', "dag_id is unknown", ()),
-        ('dags = [DAG(name, schedule="@daily") for name in names]', "cannot be followed", ()),
-        ('class Mine(DAG): pass\nMine("a", schedule="@daily")', "Mine(...) may create a DAG", ()),
-    ],
+    ("catchup", "active_max", "overlap"), [(True, 1, None), (True, 3, None), (False, 1, "buffer_one"), (False, 16, None)]
 )
-def test_what_only_airflow_knows_is_a_problem_that_names_the_export(text: str, what: str, names: tuple[str, ...]) -> None:
-    plan = read(text)
-    assert what in refusal(plan) and "airflow dags details" in refusal(plan)
-    assert plan.problems[0].names == names
+def test_max_active_runs_is_the_concurrency(catchup: bool, active_max: int, overlap: str | None) -> None:
+    spec = only(read(exported("@hourly", catchup=catchup, max_active_runs=active_max))).spec()
+    assert (spec["max_concurrency"], spec.get("overlap")) == (active_max, overlap)
+
+
+async def test_a_dag_that_catches_up_skips_no_run_behind_a_long_one() -> None:
+    async with open_test_node(serve=True, start_ms=NOW_MS - 1_000) as node:
+        await put(node, only(read(exported("@hourly", catchup=True, max_active_runs=1))))
+        await node.advance(s=1)
+        async with AsyncClient(node.url) as client:
+            for _ in range(5):
+                await node.advance(s=3_600)
+            runs = json.loads(await client.request("GET", "/v1/schedules/nightly/runs"))
+    assert [job["status"] for job in runs["jobs"]].count("QUEUED") == 6 and not runs["skipped"]
+
+
+def test_an_export_of_the_command_line_needs_to_be_told_about_catchup() -> None:
+    text = json.dumps([{"dag_id": "0", "timetable_summary": "@daily", "max_consecutive_failed_dag_runs": "0", "is_stale": "False"}])
+    assert "--no-catchup" in refusal(read(text))
+    schedule = only(read_airflow(text, the_settings(), catchup=True))
+    assert (schedule.name, schedule.missed_runs) == ("0", {"policy": "run_all"})
 
 
 @pytest.mark.parametrize(
-    "text",
+    ("timeout", "seconds"), [("PT1H30M", 5_400), ({"__type": "TimeDelta", "days": 1, "seconds": 5}, 86_405), (None, TIMEOUT_S_LONG)]
+)
+def test_the_run_timeout_is_imported(timeout: Any, seconds: int) -> None:
+    assert only(read(exported("@daily", dag_run_timeout=timeout))).job_template["timeout_s"] == seconds
+
+
+@pytest.mark.parametrize(
+    ("logical_date", "bounds"),
     [
-        'DAG("a", schedule=None)',
-        'DAG("a", schedule="@once")',
-        'DAG("a", schedule=[orders])',
-        'DAG("a", schedule=Asset("x") | Asset("y"))',
-        'from airflow.sdk import DAG\nDAG("a")',
-        '@dag(schedule="@daily")\ndef a(): pass',
+        ("2027-01-02T00:00:00Z", ("2027-01-01T00:00:00Z", "2027-02-01T00:00:00.001Z")),
+        ("2027-01-01T00:00:00Z", ("2027-01-02T00:00:00Z", "2027-02-02T00:00:00.001Z")),
     ],
 )
-def test_a_dag_without_recurring_runs_is_skipped(text: str) -> None:
-    plan = read(text)
+def test_with_data_intervals_the_first_and_last_runs_are_an_interval_later(logical_date: str, bounds: tuple[str, str]) -> None:
+    dates = {"start_date": "2027-01-01T00:00:00Z", "default_args": {"end_date": "2027-02-01T00:00:00Z"}}
+    text = exported("@daily", next_dagrun_logical_date=logical_date, next_dagrun_run_after="2027-01-02T00:00:00Z", **dates)
+    spec = only(read(text)).spec()
+    assert (spec["start_at"], spec["end_at"]) == bounds
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"timetable_summary": None},
+        {"timetable_summary": "@once"},
+        {"timetable_summary": "Asset"},
+        {"is_stale": True},
+        {"is_active": "False"},
+        {"is_subdag": True},
+        {"allowed_run_types": ["manual"]},
+    ],
+)
+def test_a_dag_that_airflow_does_not_schedule_is_skipped(members: dict[str, Any]) -> None:
+    plan = read(exported("@daily", **members))
     assert (plan.schedules, plan.problems, plan.skipped) == ((), (), 1)
 
 
-def test_a_module_without_a_dag_is_rejected() -> None:
-    with pytest.raises(InvalidRequest, match="has no DAG"):
-        read("x = 1")
+@pytest.mark.parametrize("members", [{"is_paused": "True"}, {"scheduling_state": "draining"}])
+def test_a_dag_that_starts_no_runs_is_paused(members: dict[str, Any]) -> None:
+    assert only(read(exported("@daily", **members))).paused

@@ -43,8 +43,35 @@ def test_a_sam_template_is_read() -> None:
     ]
     monthly = plan.schedules[2].spec()
     assert monthly["start_at"] == "2027-01-01T00:00:00Z"
-    assert (monthly["job_template"]["timing"]["window_s"], monthly["job_template"]["retry"]) == (300, {"max_attempts": 3})
+    assert (monthly["job_template"]["timing"]["window_s"], monthly["job_template"]["retry"]) == (300, {"max_attempts": 1})
     assert "Name is only known at deploy time" in plan.schedules[1].warnings[0]
+
+
+SAM_FUNCTION = "{Type: AWS::Serverless::Function, Properties: {%s Events: {E: {Type: Schedule, Properties: {Schedule: rate(1 hour)}}}}}"
+PLAIN_FUNCTION = """\
+Resources:
+  F: {Type: AWS::Lambda::Function, Properties: {Timeout: !Ref Seconds}}
+  C: {Type: AWS::Lambda::EventInvokeConfig, Properties: {FunctionName: !Ref F, MaximumRetryAttempts: 1}}
+  R: {Type: AWS::Events::Rule, Properties: {ScheduleExpression: rate(1 hour), Targets: [{Id: a, Arn: !Sub "${F.Arn}"}]}}
+"""
+OWN_SETTINGS = "EventInvokeConfig: {MaximumRetryAttempts: 0}, ReservedConcurrentExecutions: 2,"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Resources:\n  F: " + SAM_FUNCTION % "", ({"delays_s": [60, 120]}, 900, None)),
+        ("Globals: {Function: {Timeout: 30}}\nResources:\n  F: " + SAM_FUNCTION % OWN_SETTINGS, ({"max_attempts": 1}, 30, 2)),
+        (PLAIN_FUNCTION, ({"delays_s": [60]}, 900, None)),
+        (
+            "provider: {timeout: 20}\nfunctions:\n  f: {maximumRetryAttempts: 0, reservedConcurrency: 1, events: [schedule: rate(1 hour)]}",
+            ({"max_attempts": 1}, 20, 1),
+        ),
+    ],
+)
+def test_a_function_keeps_its_own_retries_timeout_and_concurrency(text: str, expected: tuple[object, ...]) -> None:
+    (schedule,) = read(text).schedules
+    assert (schedule.job_template["retry"], schedule.job_template["timeout_s"], schedule.max_concurrency) == expected
 
 
 def test_a_serverless_file_is_read() -> None:
@@ -58,7 +85,7 @@ def test_a_serverless_file_is_read() -> None:
         ("shop.close", False, "close", '{"target": "close", "input": {"body": {"a": 1}}}'),
         ("Extra", False, "SweepLambdaFunction", '{"target": "SweepLambdaFunction"}'),
     ]
-    assert (plan.skipped, plan.schedules[3].job_template["retry"]) == (1, {"max_attempts": 3})
+    assert (plan.skipped, plan.schedules[3].job_template["retry"]) == (1, {"delays_s": [60, 120]})
 
 
 RULE = """\
@@ -104,9 +131,9 @@ PROBLEMS = [
     (RULE.replace("!Ref Nightly", '!Sub "arn:aws:sqs:a:1:q-${When}"'), 4, "Arn (line 8) depends on the parameter", NIGHTLY),
     (RULE.replace("Id: a", 'Input: !Sub "[${When}]"'), 4, "Input (line 8) depends on the parameter", NIGHTLY),
     (RULE.replace(RATE, "!Ref When").replace("}]", "}, {Id: b, Arn: x}]"), 4, "parameter", ("Nightly.a", "Nightly.b")),
-    (RULE + "      ScheduleExpressionTimezone: Asia/Tokyo\n", 4, "(line 9) is not a known property", ()),
+    (RULE + "      ScheduleExpressionTimezone: Asia/Tokyo\n", 4, "(line 9) is not a known field", ()),
     (RULE.replace("Targets", "Targts"), 4, "did you mean Targets?", ()),
-    (RULE + "    State: DISABLED\n", 4, "State (line 9) is not a known property", ()),
+    (RULE + "    State: DISABLED\n", 4, "State (line 9) is not a known field", ()),
     (RULE.replace("Events::", "Event::"), 4, "its Type is 'AWS::Event::Rule'", ()),
     (RULE + "  Nightly: {Type: x}\n", 9, "appears twice", ()),
     ("Transform: []\n" + RULE.replace("Resources", "Resource"), 4, "outside Resources", ()),
@@ -114,7 +141,7 @@ PROBLEMS = [
     (FUNCTION + '            Enabled: "false"\n', 6, "write true or false", TICK),
     (FUNCTION + "            Enabled: !Ref On\n", 6, "comes from Enabled, and that depends on", TICK),
     (FUNCTION + "            Enabled: true\n            State: DISABLED\n", 6, "SAM rejects", TICK),
-    (FUNCTION + "          Enabled: false\n", 6, "Enabled (line 10) is not a known property", ()),
+    (FUNCTION + "          Enabled: false\n", 6, "Enabled (line 10) is not a known field", ()),
     (FUNCTION.replace("Type: Schedule", "Type: Shedule"), 6, "write Schedule or ScheduleV2", ()),
     (FUNCTION.replace("Events", "Event"), 2, "outside Properties.Events", ()),
     # An unknown rate may be a list, so the names of its schedules are unknown too.
@@ -130,7 +157,7 @@ PROBLEMS = [
     (SERVICE + "          timezone: Asia/Tokyo\n", 5, "add `method: scheduler`", REPORT),
     (SERVICE + "    condition: Prod\n", 5, "has a condition", REPORT),
     (SERVICE + "resources: {extensions: {ReportEventsRuleSchedule1: {Condition: Prod}}}\n", 5, "overrides a rule", REPORT),
-    (SERVICE + "        enabled: false\n", 5, "enabled (line 7) is not a known property", ()),
+    (SERVICE + "        enabled: false\n", 5, "enabled (line 7) is not a known field", ()),
     (SERVICE.replace("schedule", "shedule").replace(RATE, "${env:RATE}"), 5, "did you mean schedule?", ()),
     (SERVICE.replace("events", "event"), 3, "outside events", ()),
     (SERVICE.replace("functions", "function"), 2, "outside functions", ()),

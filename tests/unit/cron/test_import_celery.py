@@ -1,135 +1,33 @@
-"""Celery beat: the three forms, days that must match both fields, and Python that is read but never run."""
+"""Celery beat: JSON and dumps, its settings, and days that must match both fields."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import date
-from pathlib import Path
+from decimal import Decimal
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
+from tests.support.imports_reference import NOW_MS, only, ours, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import ImportPlan, ScheduleToImport, read_celery_beat
 
-MODULE = """\
-import os
-from datetime import timedelta
 
-from celery import Celery
-from celery.schedules import crontab, solar
-
-MINUTE = 60
-app = Celery("shop")
-app.conf.timezone = "Europe/Berlin"
-app.conf.beat_schedule = {
-    # Every Monday morning.
-    "monday report": {
-        "task": "shop.tasks.report",
-        "schedule": crontab(hour=7, minute=30, day_of_week=1),
-        "args": (16, [True, None]),
-        "kwargs": {"full": True},
-        "options": {"queue": "reports", "expires": 15 * 60.0},
-    },
-    "sweep": {"task": "shop.tasks.sweep", "schedule": 5 * MINUTE},
-    "ping": {"task": "shop.tasks.ping", "schedule": timedelta(minutes=1, seconds=30)},
-    "sunset": {"task": "shop.tasks.lights", "schedule": solar("sunset", -37.8, 144.9)},
-    "secret": {"task": "shop.tasks.x", "schedule": 10, "args": (os.environ["TOKEN"],)},
-    **more_entries,
-}
-app.conf.beat_schedule["late"] = {"task": "shop.tasks.late", "schedule": crontab("0", "*/2")}
-
-
-@app.on_after_configure.connect
-def setup_periodic_tasks(sender, **kwargs):
-    sender.add_periodic_task(10.0, test.s("hello"), name="add every 10")
-"""
-
-
-def test_a_module_is_read_without_running_it() -> None:
-    plan = read_celery_beat(MODULE, the_settings())
-    assert [(schedule.source_name, schedule.when, schedule.time_zone) for schedule in plan.schedules] == [
-        ("monday report", "30 7 * * MON", "Europe/Berlin"),
-        ("sweep", "every 300 s", "UTC"),
-        ("ping", "every 90 s", "UTC"),
-        ("late", "0 */2 * * *", "Europe/Berlin"),
-    ]
-    report = plan.schedules[0]
-    assert report.name.startswith("monday-report-") and report.place == "line 12 (monday report)"
-    assert report.job_template == {
-        "queue": "reports",
-        "payload": {"task": "shop.tasks.report", "args": [16, [True, None]], "kwargs": {"full": True}},
-        "retry": {"max_attempts": 1},
-        "timeout_s": 3_153_600_000,
-        "start_deadline_s": 900,
-    }
-    assert [problem.place for problem in plan.problems] == ["line 21 (sunset)", "line 22", "line 23", "line 30"]
-    description = [str(problem) for problem in plan.problems]
-    assert "follows the sun" in description[0] and "os.environ['TOKEN']" in description[1] and "more_entries" in description[2]
-    assert "add_periodic_task" in description[3]
+def test_a_python_module_is_rejected_with_the_command_to_use() -> None:
+    with pytest.raises(InvalidRequest, match="wheelsched import celery-beat --app MODULE"):
+        read_celery_beat('beat_schedule = {"a": {"task": "t", "schedule": 30}}', the_settings())
 
 
 @pytest.mark.parametrize(
-    ("text", "when"),
-    [
-        ('CELERY_BEAT_SCHEDULE = {"a": {"task": "t", "schedule": 30.5}}', "every 30.5 s"),
-        ('CELERYBEAT_SCHEDULE: dict = {"a": {"task": "t", "schedule": crontab()}}', "* * * * *"),
-        ('app.conf.update(beat_schedule={"a": {"task": "t", "schedule": schedule(run_every=30)}})', "every 30 s"),
-        ('app.conf.update({"beat_schedule": {"a": {"task": "t", "schedule": schedule(timedelta(hours=2))}}})', "every 7200 s"),
-        ('app.conf["beat_schedule"] = dict(a={"task": "t", "schedule": timedelta(1)})', "every 86400 s"),
-        ('S = {"a": dict(task="t", schedule=schedules.crontab(minute="*/15"))}\nclass Config:\n    beat_schedule = S', "*/15 * * * *"),
-        ('beat_schedule.update({"a": {"task": "t", "schedule": timedelta(hours=1) + timedelta(minutes=1)}})', "every 3660 s"),
-        ('beat_schedule = {"a": {"task": "t", "schedule": crontab(0, [8, 20], "mon-fri")}}', "0 8,20 * * MON-FRI"),
-        ('beat_schedule = {"a": {"task": "t", "schedule": crontab(minute={0, 30})}}', "0,30 * * * *"),
-    ],
-)
-def test_the_ways_of_writing_it_in_python(text: str, when: str) -> None:
-    assert only(read_celery_beat(text, the_settings(zone="UTC"))).when == when
-
-
-@pytest.mark.parametrize(
-    "value",
-    ["f'{x}'", "print", "make()", "[x for x in y]", "lambda: 1", "A", "B", "1 if x else 2", "2 ** 99", "x.y", "'a' * 3", "5 / 0", "-x"],
-)
-def test_values_that_only_running_shows_are_problems_of_their_line(value: str) -> None:
-    text = "A = 1\nif x: A = 2\nB = B\n"
-    text += f'beat_schedule = {{\n "a": {{"task": "t", "schedule": {value}}},\n "b": {{"task": "t", "schedule": 9}}}}\n'
-    plan = read_celery_beat(text, the_settings())
-    assert [schedule.source_name for schedule in plan.schedules] == ["b"]
-    assert plan.problems[0].place == "line 5" and plan.problems[0].remedy
-
-
-def test_nothing_of_a_module_is_executed(tmp_path: Path) -> None:
-    target = tmp_path / "ran"
-    text = f'open({str(target)!r}, "w")\nbeat_schedule = {{"a": {{"task": "t", "schedule": open({str(target)!r}, "w")}}}}\n'
-    assert read_celery_beat(text, the_settings()).problems
-    assert not target.exists()
-
-
-@pytest.mark.parametrize(
-    ("text", "what"),
-    [
-        ("x = 1\n", "no beat_schedule is assigned"),
-        ("beat_schedule = {\n  'a': (\n", "line 2: neither JSON nor Python"),
-        ('{"a": ', "line 1, column 7: not JSON"),
-        ('{"a": {"task": "t", "schedule": NaN}}', "NaN is not a JSON value"),
-        ("\x00", "line 1: neither JSON nor Python"),
-        ("beat_schedule = " + "-" * 100_000 + "1", "cannot parse the file as Python"),
-    ],
+    ("text", "what"), [('{"a": ', "line 1, column 7: not JSON"), ('{"a": {"task": "t", "schedule": NaN}}', "NaN is not a JSON value")]
 )
 def test_what_cannot_be_read_at_all_is_told_with_its_line(text: str, what: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+    with pytest.raises(InvalidRequest, match=what):
         read_celery_beat(text, the_settings())
-    assert what in refused.value.detail
-
-
-@pytest.mark.slow
-def test_an_expression_of_great_depth_is_a_problem() -> None:
-    text = "A = " + "1+" * 900 + "1\nbeat_schedule = {'a': {'task': 't', 'schedule': A}}"
-    assert read_celery_beat(text, the_settings()).problems
 
 
 # JSON
@@ -150,12 +48,7 @@ def refused(**given: Any) -> str:
 def test_the_json_form() -> None:
     schedule = planned(schedule={"crontab": {"minute": 0, "hour": "8-18/2"}}, args=[1], kwargs={"b": 2}, options={"queue": "q"})
     assert (schedule.cron, schedule.time_zone) == ("0 8,10,12,14,16,18 * * *", "UTC")
-    assert schedule.job_template == {
-        "queue": "q",
-        "payload": {"task": "t", "args": [1], "kwargs": {"b": 2}},
-        "retry": {"max_attempts": 1},
-        "timeout_s": 3_153_600_000,
-    }
+    assert schedule.job_template == {"queue": "q", "payload": {"task": "t", "args": [1], "kwargs": {"b": 2}}, "timeout_s": 3_153_600_000}
     assert planned(schedule={"every_s": 0.5 + 1}).every_s == 1.5
     assert planned(schedule={"timedelta": {"minutes": 2}}).every_s == 120
     assert planned(enabled=False).paused
@@ -183,7 +76,12 @@ def test_the_json_form() -> None:
         ({"schedule": {"crontab": {"day_of_month": 31, "month_of_year": 2}}}, "never occurs"),
         ({"task": None}, "task is missing"),
         ({"args": {}}, "args is {}, not a list"),
-        ({"crontab": {}}, "crontab is not a valid key of an entry"),
+        ({"crontab": {}}, "crontab is not a known field"),
+        ({"options": {"countdown": 60}}, "options.countdown cannot be imported"),
+        ({"options": {"time_limt": 60}}, "did you mean time_limit?"),
+        ({"options": {"routing_key": "x"}}, "give that with --queue"),
+        ({"options": {"expires": "2030-01-01T00:00:00Z"}}, "not a duration"),
+        ({"schedule": 5_400, "relative": True}, "beat rounds each run"),
     ],
 )
 def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: str) -> None:
@@ -192,15 +90,62 @@ def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: 
 
 
 def test_options_without_a_counterpart_are_told() -> None:
-    schedule = planned(
-        options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 4_000_000_000, "expires": "x"}
-    )
-    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 3_153_600_000
-    description = " ".join(schedule.warnings)
-    assert all(
-        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "s becomes", "expires 'x'")
-    )
-    assert planned(options={"queue": "low prio"}).name == "a"
+    schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 900000})
+    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 900_000
+    assert all(text in " ".join(schedule.warnings) for text in ("'low prio' is not a valid queue name", "routing_key, priority"))
+
+
+@pytest.mark.parametrize(("every_s", "when"), [(300, "every 300 s"), (3_600, "0 * * * *"), (86_400, "0 0 * * *")])
+def test_a_relative_interval_runs_on_its_full_unit(every_s: int, when: str) -> None:
+    text = json.dumps({"a": entry(schedule=every_s, relative=True)})
+    schedule = only(read_celery_beat(text, replace(the_settings(), now_ms=NOW_MS + 17_000)))
+    assert (schedule.when, schedule.next_runs_ms[0] % 60_000) == (when, 0)
+
+
+# Settings
+
+REPORT = {"report": entry(task="shop.report", schedule={"crontab": {"hour": 7, "minute": 30}})}
+
+
+def configured(zone: str | None = None, **settings: Any) -> ImportPlan:
+    return read_celery_beat(json.dumps({"beat_schedule": REPORT} | settings), the_settings(zone=zone))
+
+
+@pytest.mark.parametrize(
+    "settings", [{"timezone": "Asia/Tokyo"}, {"TIME_ZONE": "Asia/Tokyo"}, {"TIME_ZONE": "UTC", "CELERY_TIMEZONE": "Asia/Tokyo"}]
+)
+def test_the_zone_is_found_under_each_of_its_names(settings: dict[str, str]) -> None:
+    schedule = only(configured(**settings))
+    assert (schedule.cron, schedule.time_zone) == ("30 7 * * *", "Asia/Tokyo")
+
+
+def test_a_zone_that_the_file_does_not_settle_must_be_given() -> None:
+    assert only(configured()).time_zone == "UTC"
+    assert "--zone" in refusal(configured(enable_utc=False))
+    assert only(configured("Asia/Tokyo", enable_utc=False)).time_zone == "Asia/Tokyo"
+    assert "--zone" in refusal(read_celery_beat(json.dumps(REPORT), the_settings(zone=None)))
+
+
+@pytest.mark.parametrize("routes", [{"shop.report": {"queue": "slow"}}, {"shop.r*": "slow"}, [[["x.*", "x"], ["*.report", "slow"]]]])
+def test_routes_limits_and_the_starting_deadline_are_applied(routes: Any) -> None:
+    schedule = only(configured(task_routes=routes, CELERYD_TASK_TIME_LIMIT=900, beat_cron_starting_deadline=120, broker_url="redis://"))
+    assert (schedule.job_template["queue"], schedule.job_template["timeout_s"]) == ("slow", 900)
+    assert schedule.missed_runs == {"policy": "run_latest", "starting_deadline_s": 120}
+
+
+@pytest.mark.parametrize(
+    ("settings", "what"),
+    [
+        ({"task_routes": ["shop.route"]}, "which only Celery can apply"),
+        ({"task_annotations": {"*": {"time_limit": 5}}}, "task_annotations can change"),
+        ({"beat_scheduler": "django_celery_beat.schedulers:DatabaseScheduler"}, "manage.py dumpdata"),
+        ({"beat_novelty": 1}, "beat_novelty is not a known field"),
+        ({"timezon": "Asia/Tokyo"}, "did you mean timezone?"),
+    ],
+)
+def test_a_setting_that_cannot_be_applied_is_a_problem(settings: dict[str, Any], what: str) -> None:
+    (problem,) = configured(**settings).problems
+    assert what in str(problem)
 
 
 # dumpdata
@@ -268,13 +213,20 @@ def test_a_dump_of_django_is_joined() -> None:
     assert any("skipped celery.backend_cleanup" in note.what for note in plan.notes)
 
 
+def test_an_interval_counts_from_its_last_run_and_numbers_pass_exactly() -> None:
+    rows = [*TABLES, task(1, "x", interval=7, last_run_at="2026-11-05T08:53:00Z", args="[0.10000000000000000001]")]
+    schedule = only(read_celery_beat(json.dumps(rows), the_settings()))
+    assert schedule.next_runs_ms[0] == NOW_MS + 180_000
+    assert schedule.job_template["payload"]["args"] == [Decimal("0.10000000000000000001")]
+
+
 @pytest.mark.parametrize(
     ("fields", "what"),
     [
         ({"solar": 1}, "follows the sun"),
         ({"clocked": 1, "one_off": True}, "runs once; create a job"),
-        ({"crontab": 1, "one_off": True}, "one_off: it runs once"),
-        ({}, "none of crontab, interval, solar, clocked is set"),
+        ({"crontab": 1, "one_off": True}, "one_off cannot be imported: it runs once"),
+        ({}, "neither crontab nor interval is set"),
         ({"crontab": 1, "interval": 7}, "are all set"),
         ({"crontab": 99}, "crontab 99 is not in the dump"),
         ({"crontab": 1, "args": "[1"}, "args is '[1', not JSON"),

@@ -54,7 +54,6 @@ def test_a_debian_crontab_is_read_with_its_users_and_variables() -> None:
         },
     }
     assert any("read as a system crontab" in note.what for note in plan.notes)
-    assert any("UTC is assumed" in note.what for note in plan.notes)
 
 
 @pytest.mark.parametrize(
@@ -300,7 +299,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
 def test_the_machines_own_time_zone_is_settled_by_the_zone_option(line: str) -> None:
     text = f"{line}\n0 9 * * * backup\n"
     assert only(read_crontab(text, the_settings(zone="Asia/Tokyo"))).time_zone == "Asia/Tokyo"
-    assert "--zone" in refusal(read_crontab(text, the_settings()))
+    assert "--zone" in refusal(read_crontab(text, the_settings(zone=None)))
 
 
 def test_an_entry_below_too_many_variables_is_rejected():

@@ -28,7 +28,7 @@ def of_crontab(cron: str, zone: str = BERLIN) -> ScheduleToImport:
 
 
 def of_dag(**members: Any) -> ScheduleToImport:
-    return only(read_airflow(json.dumps({"dag_id": "nightly", **members}), the_settings()))
+    return only(read_airflow(json.dumps({"dag_id": "nightly", "catchup": False, **members}), the_settings(zone=BERLIN)))
 
 
 @pytest.mark.parametrize(
@@ -74,16 +74,16 @@ def test_the_second_opinion_is_what_croniter_says_run_by_run(cron: str, zone: st
 )
 def test_a_dag_keeps_its_times(members: dict[str, Any], when: str) -> None:
     planned = of_dag(**members, timezone=f"Timezone('{BERLIN}')", catchup=True, is_paused="False", max_active_runs="1")
-    assert (planned.when, planned.time_zone, planned.divergence) == (when, BERLIN, None)
-    assert (planned.missed_runs, planned.paused, planned.overlap) == ({"policy": "run_all"}, False, "buffer_one")
+    assert (planned.when, planned.time_zone, planned.divergence) == (when, BERLIN if planned.cron else "UTC", None)
+    assert (planned.missed_runs, planned.paused, planned.max_concurrency) == ({"policy": "run_all"}, False, 1)
 
 
 def test_the_command_tells_the_difference_and_drops_no_dag(call_import: Call, tmp_path: Path) -> None:
     timetables = {"a": "30 2 * * *", "b": None, "c": "after each workday", "d": "0:00:00", "e": [1]}
     dags = [{"dag_id": name, "timetable_summary": summary, "timezone": BERLIN} for name, summary in timetables.items()]
     (file := tmp_path / "dags.json").write_text(json.dumps({"dags": [*dags, {"dag_id": "f"}, 7]}))
-    _, out, _ = call_import("airflow", file)
+    _, out, _ = call_import("airflow", file, "--zone", BERLIN, "--no-catchup")
     assert "a: in the coming year only Airflow would run at 2027-03-28T03:30:00+02:00" in out
     assert "note: DAG b" in out and "1 schedule, 5 problems" in out
-    (planned,) = json.loads(call_import("airflow", file, "--json")[1])["schedules"]
+    (planned,) = json.loads(call_import("airflow", file, "--zone", BERLIN, "--no-catchup", "--json")[1])["schedules"]
     assert planned["differences"]["only_here"] == {"count": 2, "runs": ["2027-03-28T01:00:00Z", "2027-10-31T00:30:00Z"]}

@@ -52,15 +52,42 @@ def test_a_schedule_is_read_with_all_its_members() -> None:
         "job_template": {
             "queue": "nightly-report",
             "payload": {"target": LAMBDA, "input": {"day": "yesterday", "n": 1}},
-            "timeout_s": 3_153_600_000,
-            "retry": {"max_attempts": 100},
-            "start_deadline_s": 3600,
+            "timeout_s": 900,
+            "retry": {"delays_s": [60, 120]},
             "timing": {"class": "flexible", "window_s": 900},
         },
     }
-    description = " ".join(schedule.warnings)
-    assert all(text in description for text in ("185 retries", "DELETE", "DeadLetterConfig", "EcsParameters", "EventAge"))
+    assert "left out of the payload: EcsParameters" in schedule.warnings
     assert schedule.document()["next_runs"][0] == "2026-12-01T01:30:00Z"
+
+
+ECS = "arn:aws:ecs:eu-central-1:123456789012:cluster/billing"
+INVOKE = "arn:aws:scheduler:::aws-sdk:lambda:invoke"
+
+
+def job_of(target: dict[str, Any]) -> dict[str, Any]:
+    return only(read_eventbridge(json.dumps(SCHEDULE | {"Target": target}), the_settings())).job_template
+
+
+@pytest.mark.parametrize(
+    ("target", "retry"),
+    [
+        ({"Arn": ECS}, {"max_attempts": 1}),
+        ({"Arn": ECS, "RetryPolicy": {"MaximumRetryAttempts": 185}}, {"max_attempts": 1}),
+        ({"Arn": LAMBDA, "RetryPolicy": {"MaximumRetryAttempts": 0}}, {"delays_s": [60, 120]}),
+        ({"Arn": INVOKE, "Input": '{"InvocationType": "Event"}'}, {"delays_s": [60, 120]}),
+        ({"Arn": INVOKE, "Input": "{}"}, {"max_attempts": 1}),
+        ({"Arn": "arn:aws:batch:eu-central-1:1:job-queue/q", "BatchParameters": {"RetryStrategy": {"Attempts": 4}}}, {"max_attempts": 4}),
+    ],
+)
+def test_the_kind_of_target_decides_the_attempts(target: dict[str, Any], retry: dict[str, Any]) -> None:
+    assert job_of(target)["retry"] == retry
+
+
+def test_the_values_of_a_containers_variables_are_not_stored() -> None:
+    overrides = {"containerOverrides": [{"name": "main", "environment": [{"name": "PGPASSWORD", "value": "hunter2"}]}]}
+    sent = job_of({"Arn": ECS, "Input": json.dumps(overrides)})["payload"]["input"]
+    assert sent == {"containerOverrides": [{"name": "main", "environment": [{"name": "PGPASSWORD"}]}]}
 
 
 def a_rule(expression: str = "cron(0 8 * * ? *)", **given: Any) -> dict[str, Any]:
@@ -229,7 +256,6 @@ def test_an_input_passes_exactly() -> None:
         ({"FlexibleTimeWindow": {"Mode": "flexible", "MaximumWindowInMinutes": 5}}, "it must be OFF or FLEXIBLE", ("r",)),
         ({"Targets": [{"Arn": LAMBDA, "InputTransformer": {"InputTemplate": "<t>"}}]}, "payload is constant", ("r",)),
         ({"Target": {"Arn": LAMBDA, "input": "1"}}, "did you mean Input?", ("r",)),
-        ({"Target": {"Arn": LAMBDA, "RetryPolicy": {"MaximumRetryAttempt": 0}}}, "did you mean MaximumRetryAttempts?", ("r",)),
         ({"ScheduleExpressionTimeZone": "Asia/Tokyo"}, "did you mean ScheduleExpressionTimezone?", ()),
         ({"Target": {"Arn": LAMBDA}, "Targets": [{"Arn": LAMBDA}]}, "both Target and Targets", ()),
     ],

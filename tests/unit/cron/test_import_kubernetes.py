@@ -91,9 +91,9 @@ def test_documents_and_lists_are_read_with_all_their_fields() -> None:
                 "image": "registry.example.com/billing:2.7",
                 "command": ["python", "-m", "billing.invoices"],
                 "args": ["--month", "last"],
-                "env": {"MODE": "live"},
+                "variables": ["MODE", "PASSWORD"],
             },
-            "retry": {"max_attempts": 3, "initial_backoff_s": 10, "max_backoff_s": 360},
+            "retry": {"max_attempts": 3, "initial_backoff_s": 10, "max_backoff_s": 360, "jitter": False},
             "timeout_s": 1800,
             "labels": {"cronjob": "invoices", "namespace": "billing", "app.kubernetes.io/name": "invoices", "team": "money"},
         },
@@ -105,7 +105,9 @@ def test_documents_and_lists_are_read_with_all_their_fields() -> None:
     assert [container["image"] for container in sweep.job_template["payload"]["containers"]] == ["a:1", "b:1"]
     assert sweep.job_template["retry"]["max_attempts"] == 7 and sweep.job_template["timeout_s"] == 3_153_600_000
     assert [note.what for note in plan.notes if "ConfigMap" in note.what] == ["skipped kind 'ConfigMap'"]
-    assert any("kube-controller-manager" in note.what for note in plan.notes)
+    assert "live" not in json.dumps(plan.document())
+    (problem,) = read_kubernetes(TWO, the_settings(zone=None)).problems
+    assert problem.names == ("sweep",) and "--zone" in problem.remedy
 
 
 def a_cronjob(schedule: str = "0 5 * * *", *, job: dict[str, Any] | None = None, name: str = "x", **spec: Any) -> dict[str, Any]:
@@ -163,11 +165,27 @@ def test_what_cannot_be_taken_over_names_the_cronjob_and_the_member(schedule: st
     assert description.startswith("document 1, line 1 (x): ") and what in description, description
 
 
-def test_limits_above_ours_are_told() -> None:
-    schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 4_000_000_000, "completions": 3})
-    assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 3_153_600_000
-    description = " ".join(schedule.warnings)
-    assert "500 retries become 100 attempts" in description and "s becomes 3153600000 s" in description and "completions 3" in description
+def test_more_retries_than_a_job_can_have_are_a_problem() -> None:
+    assert "backoffLimit allows more than 99 retries" in refused(job={"backoffLimit": 500})
+
+
+@pytest.mark.parametrize(
+    ("job_s", "pod_s", "timeout_s", "attempts"), [(None, 300, 300, 7), (900, 300, 300, 7), (60, 300, 60, 3), (10, None, 10, 1)]
+)
+def test_the_lower_deadline_is_the_timeout(job_s: int | None, pod_s: int | None, timeout_s: int, attempts: int) -> None:
+    pod = {"spec": {"containers": [{"image": "x:1"}], "activeDeadlineSeconds": pod_s}}
+    template = planned(job={"activeDeadlineSeconds": job_s, "template": pod}).job_template
+    assert (template["timeout_s"], template["retry"]["max_attempts"]) == (timeout_s, attempts)
+
+
+def test_init_containers_are_in_the_payload() -> None:
+    pod = {"spec": {"containers": [{"image": "x:1"}], "initContainers": [{"image": "dump:1"}]}}
+    assert planned(job={"template": pod}).job_template["payload"]["init_containers"] == [{"image": "dump:1"}]
+
+
+def test_an_interval_counts_from_the_last_run() -> None:
+    cronjob = a_cronjob("@every 1h") | {"status": {"lastScheduleTime": "2026-11-05T08:07:00Z"}}
+    assert only(read_kubernetes(json.dumps(cronjob), the_settings(zone=None))).next_runs_ms[0] == NOW_MS + 420_000
 
 
 def test_a_name_twice_is_a_problem_of_the_second() -> None:

@@ -19,11 +19,21 @@ if TYPE_CHECKING:
     from wheelsched.cron.importers import ImportPlan
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ApplyMode:
+    """How to store a plan. `is_whole_source` is false for a pipe without `--source`, which shares its mark with all other pipes."""
+
+    shadow: bool
+    prune: bool
+    strict: bool
+    is_whole_source: bool
+
+
 @dataclass
 class ImportOutcome:
     """What `import --apply` did to each schedule.
 
-    `taken` lists schedules that existed with another origin, such as manual creation, and were overwritten.
+    `taken` has the names that were left alone, because their schedules are not this import's. Each maps to the reason.
     `live` lists running schedules that were left unchanged because of `--shadow`, which only records what would have run.
     `gone` lists schedules that are no longer in the source but were not deleted, and `deleted` those that were.
     `kept` lists schedules that were not deleted because they may still be in the source, in an entry that could not be imported.
@@ -31,7 +41,7 @@ class ImportOutcome:
 
     applied: list[dict[str, Any]] = field(default_factory=list)
     refused: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
-    taken: list[str] = field(default_factory=list)
+    taken: dict[str, str] = field(default_factory=dict)
     live: list[str] = field(default_factory=list)
     gone: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
@@ -39,24 +49,29 @@ class ImportOutcome:
     unchanged: int = 0  # how many of `applied` already had that definition
     stopped: CommandFailed | None = None
 
+    def is_complete(self, plan: ImportPlan) -> bool:
+        return not (plan.problems or self.refused or self.taken or self.stopped)
+
     def document(self) -> dict[str, Any]:
         refused = [{"name": name, "problem": problem} for name, problem in self.refused]
-        lists = {"taken": self.taken, "live": self.live, "gone": self.gone, "deleted": self.deleted, "kept": self.kept}
+        lists = {"taken": list(self.taken), "live": self.live, "gone": self.gone, "deleted": self.deleted, "kept": self.kept}
         return {"applied": self.applied, "refused": refused, **lists}
 
 
-def apply_plan(session: CommandContext, plan: ImportPlan, *, shadow: bool, prune: bool) -> ImportOutcome:
+def apply_plan(session: CommandContext, plan: ImportPlan, mode: ApplyMode) -> ImportOutcome:
     there, outcome = _existing_schedules(session, plan), ImportOutcome()
     wanted = []
     for schedule in plan.schedules:
         before = there.get(schedule.name)
-        if shadow and before is not None and not before["shadow"]:
+        if before is not None and (why := _why_taken(plan, before)):
+            outcome.taken[schedule.name] = why
+        elif mode.shadow and before is not None and not before["shadow"]:
             # The schedule is live, and a user who only wants a shadow run would not expect it to stop.
             outcome.live.append(schedule.name)
-            continue
-        if before is not None and _mark(before) != plan.mark:
-            outcome.taken.append(schedule.name)
-        wanted.append(schedule)
+        else:
+            wanted.append(schedule)
+    if mode.strict and outcome.taken:
+        return outcome
 
     def on_done(name: str, result: BatchItemResult) -> None:
         outcome.applied.append({"name": name, "version": result.schedule["version"]})
@@ -66,7 +81,7 @@ def apply_plan(session: CommandContext, plan: ImportPlan, *, shadow: bool, prune
         session,
         "/v1/schedules:batch",
         "schedules",
-        ((schedule.name, exact_json.encode({"name": schedule.name, **schedule.spec(shadow=shadow)})) for schedule in wanted),
+        ((schedule.name, exact_json.encode({"name": schedule.name, **schedule.spec(shadow=mode.shadow)})) for schedule in wanted),
         doing="creating schedules",
         done="schedules stored",
         on_done=on_done,
@@ -74,22 +89,29 @@ def apply_plan(session: CommandContext, plan: ImportPlan, *, shadow: bool, prune
     )
     outcome.refused, outcome.stopped = sent.refused, sent.stopped
     if sent.stopped is None:
-        _delete_obsolete(session, plan, there, outcome, shadow=shadow, prune=prune)
+        _delete_obsolete(session, plan, there, outcome, mode)
     return outcome
 
 
-def _existing_schedules(session: CommandContext, plan: ImportPlan) -> dict[str, dict[str, Any]]:
-    """Fetch the existing schedules that importing `plan` could overwrite or delete, by name.
+def _why_taken(plan: ImportPlan, schedule: Mapping[str, Any]) -> str | None:
+    """Return why storing `plan` must not replace an existing schedule, or None if it may."""
+    if _mark(schedule) is None:
+        return "a schedule that was not imported has this name; delete that one, or import with --prefix"
+    if not _is_of(plan, schedule):
+        return f"the import {_mark(schedule)!r} has this name; pass its path as --source if it is the same source, or else use --prefix"
+    if schedule["job_template"].get("tasks"):
+        return "it has become a flow since it was imported; change it with `wheelsched schedules set`"
+    return None
 
-    These have a name that is in the plan, were imported from the same source, or have a planned name plus a number. A command gets such a
-    numbered name if it appears more than once in a crontab.
-    """
+
+def _existing_schedules(session: CommandContext, plan: ImportPlan) -> dict[str, dict[str, Any]]:
+    """Fetch the existing schedules that have a name in `plan`, or were imported from the same source, by name."""
     planned = {schedule.name for schedule in plan.schedules}
     found: dict[str, dict[str, Any]] = {}
     with session.output.progress() as bar:
         task = bar.add_task("reading existing schedules", total=None) if bar else None
         for schedule in session.remote.listed(session.client.schedules.list, key="schedules", limit=None):
-            if not planned.isdisjoint((schedule["name"], _first(plan, schedule["name"]))) or _is_of(plan, schedule):
+            if schedule["name"] in planned or _is_of(plan, schedule):
                 found[schedule["name"]] = schedule
             if bar is not None and task is not None:
                 bar.advance(task)
@@ -113,9 +135,7 @@ def _is_of(plan: ImportPlan, schedule: Mapping[str, Any]) -> bool:
     return plan.mark is not None and _mark(schedule) == plan.mark
 
 
-def _delete_obsolete(
-    session: CommandContext, plan: ImportPlan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool
-) -> None:
+def _delete_obsolete(session: CommandContext, plan: ImportPlan, there: Mapping[str, Any], outcome: ImportOutcome, mode: ApplyMode) -> None:
     """Delete existing schedules that duplicate a newly imported one and, with `prune`, those that the source no longer has.
 
     `there` has the existing schedules by name. With `shadow`, only shadow schedules, which run nothing, may be deleted. The results are
@@ -126,18 +146,18 @@ def _delete_obsolete(
     with_problem = {name for problem in plan.problems for name in problem.names}
     is_complete = not plan.unidentified
     for name, schedule in there.items():
-        if name in planned or (shadow and not schedule["shadow"]):
+        if name in planned or (mode.shadow and not schedule["shadow"]) or not _is_of(plan, schedule):
             continue
-        first = _first(plan, name)
-        # A numbered repeat is a duplicate, unless it comes from another crontab with the same command.
-        is_double = first is not None and first in put and _mark(schedule) in (plan.mark, _mark(there.get(first, schedule)))
+        is_double = _first(plan, name) in put
+        if not (is_double or mode.is_whole_source):
+            continue
         # Repeated commands are numbered, so an unreadable line shifts the names. Then only a schedule with the same times is a double.
         if name in with_problem or not (is_complete or (is_double and _is_replaced(plan, name, schedule))):
-            outcome.kept += [name] if _is_of(plan, schedule) else []
+            outcome.kept.append(name)
             continue
         # An empty source more likely comes from a failed command than from removing every schedule, so it prunes nothing.
-        if not is_double and not (prune and planned and _is_of(plan, schedule)):
-            outcome.gone += [name] if _is_of(plan, schedule) else []
+        if not is_double and not (mode.prune and planned):
+            outcome.gone.append(name)
             continue
         try:
             with suppress(NotFound):
@@ -159,6 +179,8 @@ def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOut
     output = session.output
     for name, problem in outcome.refused:
         output.say(f"rejected: {name}: {problem.get('detail')}")
+    for name, why in outcome.taken.items():
+        output.say(f"not stored: {name}: {why}")
     mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
     output.say(f"{counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
     if outcome.unchanged:
@@ -169,12 +191,14 @@ def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOut
         kept = f"kept, because the problem at {plan.unidentified[0].place} could concern any schedule; nothing is pruned until it is fixed"
     for names, message in (
         (outcome.kept, kept),
-        (outcome.taken, "already existed from another source; if you need both, import with --prefix"),
         (outcome.live, "already live, so left unchanged; `wheelsched schedules set NAME --shadow` stops one"),
         (outcome.deleted, "no longer in the source, so deleted"),
         (outcome.gone, f"no longer in the source, but kept; {'--prune deletes them' if plan.schedules else empty}"),
     ):
         if names:
             output.say(f"{', '.join(names)}: {message}")
-    if outcome.applied and not shadow:
+    if not outcome.is_complete(plan):
+        live = "; those that were stored are live, so remove only them from the old scheduler" if outcome.applied and not shadow else ""
+        output.say(f"the import is incomplete{live}")
+    elif outcome.applied and not shadow:
         output.say("the schedules are live; stop the old scheduler, or jobs will run twice")

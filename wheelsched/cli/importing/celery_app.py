@@ -6,7 +6,6 @@ import logging
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +22,6 @@ _CRONTAB_FIELDS: Final = ("minute", "hour", "day_of_week", "day_of_month", "mont
 # The attributes of a task that are defaults for the options of its entries.
 _TASK_OPTIONS: Final = ("queue", "exchange", "routing_key", "priority", "expires", "time_limit", "soft_time_limit")
 _CANVAS_TASKS: Final = ("celery.chain", "celery.group", "celery.chord")
-_STANDARD_SCHEDULERS: Final = ("celery.beat:PersistentScheduler", "celery.beat.PersistentScheduler")
 
 
 def read_celery_app(name: str, settings: ImportSettings) -> ImportPlan:
@@ -38,7 +36,8 @@ def read_celery_app(name: str, settings: ImportSettings) -> ImportPlan:
     with redirect_stdout(sys.stderr):
         app = _load(name)
         celery_settings = _settings_of(app)
-        _add_notes(collector, app, celery_settings)
+        celery_settings.check(collector)
+        _note_signal_handlers(collector)
         for key, entry in app.conf.beat_schedule.items():
             place = f"entry {key}"
             with collector.entry(place):
@@ -94,24 +93,19 @@ def _raising_signal_errors() -> Iterator[None]:
 
 def _settings_of(app: Any) -> CelerySettings:
     conf = app.conf
-    values = {name: conf.get(name) for name in ("beat_scheduler", "task_time_limit", "task_soft_time_limit")}
+    values = {name: conf.get(name) for name in ("beat_scheduler", "beat_cron_starting_deadline", "task_time_limit", "task_soft_time_limit")}
     if conf.timezone or conf.enable_utc:
         values["timezone"] = str(app.timezone)
     else:
         values["enable_utc"] = False
-    return CelerySettings(values, dict.fromkeys(values, "the application"))
+    return CelerySettings(values)
 
 
-def _add_notes(collector: ImportPlanBuilder, app: Any, settings: CelerySettings) -> None:
-    """Add a note for each place where beat could find entries that the application's configuration does not have."""
+def _note_signal_handlers(collector: ImportPlanBuilder) -> None:
     from celery.signals import beat_init
 
-    note = partial(collector.note, "the application")
-    settings.add_notes(collector)
-    if not settings.uses_database and app.conf.beat_scheduler not in _STANDARD_SCHEDULERS:
-        note(f"beat_scheduler is {app.conf.beat_scheduler}, which may have more entries", "keep running celery beat for those")
     if beat_init.receivers:
-        note("its handlers of the beat_init signal were not called", "check that they add no entries")
+        collector.note("the application", "its handlers of the beat_init signal were not called", "check that they add no entries")
 
 
 def _plain_entry(app: Any, entry: Any, *, has_queue: bool) -> Any:

@@ -14,7 +14,7 @@ import click
 
 from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.importing import common
-from wheelsched.cli.importing.apply import apply_plan, report_outcome
+from wheelsched.cli.importing.apply import ApplyMode, apply_plan, report_outcome
 from wheelsched.cli.importing.common import check_zone, counted, read_file
 from wheelsched.cli.importing.diff import diff
 from wheelsched.cli.options import CommandContext, remote_options
@@ -27,6 +27,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _NAMES_SHOWN: Final = 5
 _PREFIX_LENGTH_MAX: Final = 64
+_PIPE: Final = "-"
 _MINUTE_MS: Final = 60_000
 
 
@@ -35,13 +36,13 @@ def imports() -> None:
     """Import schedules from another scheduler.
 
     Each command prints the planned schedules, what cannot be imported, and when the old scheduler would run differently in the coming year.
-    Nothing is created without --apply.
+    Nothing is created without --apply. The exit code is 1 if an entry has a problem, or if its name is taken.
 
     \b
     Example:
-      wheelsched import crontab /etc/crontab
-      wheelsched import crontab /etc/crontab --apply --shadow
-      wheelsched import crontab /etc/crontab --json > plan.json
+      wheelsched import crontab /etc/crontab --zone UTC
+      wheelsched import crontab /etc/crontab --zone UTC --apply --shadow
+      wheelsched import crontab /etc/crontab --zone UTC --json > plan.json
       wheelsched import diff --log /var/log/syslog plan.json
     """
 
@@ -85,12 +86,12 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
     @click.option(
         "--prefix", default="", callback=check_prefix, help="A prefix for every schedule's name. Use one per machine to avoid clashes."
     )
-    @click.option("--zone", callback=check_zone, help="The time zone to use if the source specifies none.  [default: UTC]")
+    @click.option("--zone", callback=check_zone, help="The time zone to use if the source specifies none.")
     @click.option("--source", help="A stable name for the source, used to detect removed entries.  [default: FILE]")
     @click.option("--apply", is_flag=True, help="Create or update the schedules.")
     @click.option("--shadow", is_flag=True, help="Record what would have run, without running it.")
     @click.option("--prune", is_flag=True, help="With --apply, delete imported schedules that are no longer in the source.")
-    @click.option("--strict", is_flag=True, help="Create nothing and exit with 1 if any entry cannot be imported.")
+    @click.option("--strict", is_flag=True, help="Create nothing if any entry cannot be imported.")
     @remote_options
     @functools.wraps(command)
     def wrapped(
@@ -108,8 +109,10 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
     ) -> Any:
         if prune and not apply:
             raise click.UsageError("--prune needs --apply; run --apply alone first to see what it would delete")
-        if source is None and file is not None and str(file) != "-":
-            source = str(file.absolute())
+        if source is None and file is not None:
+            source = _PIPE if str(file) == _PIPE else str(file.absolute())
+        if prune and source == _PIPE:
+            raise click.UsageError("--prune needs --source with a pipe, to tell this source's schedules from those of other pipes")
         return command(*args, file=file, wanted=_ImportOptions(queue, prefix, zone, source, apply, shadow, prune, strict), **options)
 
     return wrapped  # type: ignore[return-value]
@@ -131,7 +134,7 @@ def crontab(session: CommandContext, file: Path, wanted: _ImportOptions, system:
     \b
     Example:
       crontab -l | wheelsched import crontab - --zone Europe/Berlin
-      wheelsched import crontab /etc/cron.d/backup --prefix web1- --apply --shadow
+      wheelsched import crontab /etc/cron.d/backup --zone UTC --prefix web1- --apply --shadow
     """
     from wheelsched.cron.importers.crontab import DEFAULT_QUEUE, read_crontab
 
@@ -149,7 +152,7 @@ def k8s_cronjob(session: CommandContext, file: Path, wanted: _ImportOptions) -> 
 
     \b
     Example:
-      kubectl get cronjobs -A -o yaml | wheelsched import k8s-cronjob - --source prod
+      kubectl get cronjobs -A -o yaml | wheelsched import k8s-cronjob - --source prod --zone UTC
       wheelsched import k8s-cronjob cronjobs.yaml --queue k8s --apply --shadow
     """
     from wheelsched.cron.importers import read_kubernetes
@@ -166,14 +169,13 @@ def celery_beat(session: CommandContext, file: Path | None, wanted: _ImportOptio
     --app runs the application's code, with your permissions, and reads the schedule that beat would use. That includes computed entries,
     add_periodic_task and routers. Use it only with code that you trust, in the application's directory and environment.
 
-    FILE is the Python module that sets beat_schedule, a django-celery-beat dump, or JSON. A module is read in order and never run. Entries
-    under a condition and values that are only known at run time are reported as problems.
+    FILE is a django-celery-beat dump, or the schedule as JSON.
 
     \b
     Example:
       wheelsched import celery-beat --app shop
       python manage.py dumpdata django_celery_beat | wheelsched import celery-beat - --source shop
-      wheelsched import celery-beat shop/celery.py --apply --shadow
+      wheelsched import celery-beat beat.json --apply --shadow
     """
     from wheelsched.cli.importing.celery_app import read_celery_app
     from wheelsched.cron.importers import read_celery_beat
@@ -207,22 +209,22 @@ def eventbridge(session: CommandContext, file: Path, wanted: _ImportOptions) -> 
 
 
 @imports.command()
+@click.option("--catchup/--no-catchup", default=None, help="Whether missed runs are caught up, for a DAG whose export does not say.")
 @_plan_options
-def airflow(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
+def airflow(session: CommandContext, file: Path, wanted: _ImportOptions, catchup: bool | None) -> int:
     """Import the schedules of Airflow DAGs.
 
-    FILE is a DAG file, which is read and never run, or JSON from Airflow's REST API or command line. An export lacks the DAG's own time
-    zone, so give --zone with it.
+    FILE is JSON from Airflow's REST API, or from its command line, which omits catchup, the dates and the timeout. An export lacks the
+    DAG's own time zone, so give --zone with it.
 
     \b
     Example:
-      wheelsched import airflow dags/nightly.py
-      airflow dags details nightly -o json | wheelsched import airflow - --zone Europe/Berlin
-      wheelsched import airflow dags.json --apply --shadow
+      wheelsched import airflow details.json --zone UTC --apply --shadow
+      airflow dags details nightly -o json | wheelsched import airflow - --zone Europe/Berlin --no-catchup
     """
     from wheelsched.cron.importers import read_airflow
 
-    return _import(session, wanted, lambda settings: read_airflow(read_file(file), settings))
+    return _import(session, wanted, lambda settings: read_airflow(read_file(file), settings, catchup=catchup))
 
 
 def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[ImportSettings], ImportPlan]) -> int:
@@ -233,13 +235,14 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
     stopped: CommandFailed | None = None
     print_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)
-    failed = wanted.strict and bool(plan.problems)
-    if failed:
-        session.output.say("nothing was created because of --strict" if wanted.apply else "--strict: there are problems")
+    failed = bool(plan.problems)
+    if failed and wanted.strict and wanted.apply:
+        session.output.say("nothing was created because of --strict")
     elif wanted.apply:
-        outcome = apply_plan(session, plan, shadow=wanted.shadow, prune=wanted.prune)
+        mode = ApplyMode(shadow=wanted.shadow, prune=wanted.prune, strict=wanted.strict, is_whole_source=wanted.source != _PIPE)
+        outcome = apply_plan(session, plan, mode)
         document |= outcome.document()
-        failed, stopped = bool(outcome.refused), outcome.stopped
+        failed, stopped = not outcome.is_complete(plan), outcome.stopped
         report_outcome(session, plan, outcome, shadow=wanted.shadow)
     elif plan.schedules:
         session.output.say("nothing was created; use --apply to create the schedules, or --apply --shadow for a trial")

@@ -3,7 +3,7 @@
 There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `ScheduleToImport`s, and
 reports whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired
 against a log of the old scheduler. The functions are pure: the text, zone data and current time are arguments, and nothing is executed,
-opened or fetched. Python is parsed with `ast`, and JSON and YAML with the parsers in `core`.
+opened or fetched. JSON and YAML are read with the parsers in `core`.
 
 Guarantees:
 - `same_instants`: a planned schedule without a warning about its times runs at the same minutes as in its source. Whatever our grammar
@@ -14,8 +14,8 @@ cannot express exactly is reported as a problem and never approximated.
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
 although our defaults do. Each reader's docstring says what it sets and why, and `docs/reference/importers.md` tells the user.
 
-Read `plan.py` first, then `crontab.py`, the simplest reader. `cron_fields.py` has what the cron dialects share,
-`kubernetes_manifest_reader.py` finds Kubernetes objects, and `python_reader.py` reads Python files without running them. `run_logs.py` and
+Read `plan.py` first, then `crontab.py`, the simplest reader. `fields/` accounts for every field of each source,
+`cron_fields.py` has what the cron dialects share, and `kubernetes_manifest_reader.py` finds Kubernetes objects. `run_logs.py` and
 `run_comparison.py` compare a plan with past runs, and `dst_differences.py` with the old scheduler's behaviour in the coming year.
 """
 

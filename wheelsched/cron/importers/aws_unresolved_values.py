@@ -28,13 +28,22 @@ _FREE_FORM_KEYS: Final = ("Environment", "environment", "Tags", "tags", "Metadat
 
 
 @dataclass(frozen=True, slots=True)
+class LambdaSettings:
+    """What a template says about a Lambda function's runs. Each value is as written, so it may be None, invalid or unresolved."""
+
+    timeout_s: Any = None
+    retries: Any = None
+    concurrency: Any = None
+
+
+@dataclass(frozen=True, slots=True)
 class UnresolvedTemplateValue:
     """A placeholder for a value in an AWS template that cannot be determined from the file, such as a deployment parameter.
 
     `cause` says why. In an error message it follows the property's name, as in "depends on the parameter Stage, ...".
     `remedy` says how to fix the file, if the file is wrong. If it is empty, the user is advised to export the deployed schedules instead.
     `pattern` is the value as a partly known string, with the marker `GAP` in place of each unknown part.
-    `resource` is the resource's name, if the value is the ARN of a resource.
+    `resource` is the resource's name, if the value is the ARN of a resource. `function` is set if that is a Lambda function.
     """
 
     cause: str
@@ -42,10 +51,11 @@ class UnresolvedTemplateValue:
     line: int | None = None
     pattern: str = GAP
     resource: str | None = None
+    function: LambdaSettings | None = None
 
     @classmethod
-    def deployed(cls, what: str, *, resource: str | None = None) -> UnresolvedTemplateValue:
-        return cls(f"depends on {what}, which is only known at deploy time", resource=resource)
+    def deployed(cls, what: str, *, resource: str | None = None, function: LambdaSettings | None = None) -> UnresolvedTemplateValue:
+        return cls(f"depends on {what}, which is only known at deploy time", resource=resource, function=function)
 
     def rejection(self, path: str, export: str) -> ImportEntryRejected:
         return ImportEntryRejected(f"{path}{f' (line {self.line})' if self.line else ''} {self.cause}", self.remedy or export)
@@ -131,7 +141,9 @@ def joined(parts: Sequence[Any]) -> str | UnresolvedTemplateValue:
         else:
             texts.append(part if isinstance(part, str) else exact_json.write(part))
     text = "".join(texts)
-    return text if first is None else replace(first, pattern=text, resource=first.resource if text == GAP else None)
+    if first is None:
+        return text
+    return first if text == GAP else replace(first, pattern=text, resource=None, function=None)
 
 
 def _ambiguous(text: str) -> UnresolvedTemplateValue:
@@ -182,7 +194,7 @@ def check_members(item: JsonFieldReader, *known: str) -> None:
         close = difflib.get_close_matches(name[:60].lower(), spellings, 1, 0.8)
         line = line_of(item.value, name, 0)
         raise ImportEntryRejected(
-            f"{item.where(name[:60])}{f' (line {line})' if line else ''} is not a known property here",
+            f"{item.where(name[:60])}{f' (line {line})' if line else ''} is not a known field here",
             f"did you mean {spellings[close[0]]}?" if close else "check its spelling and indentation",
         )
 

@@ -16,6 +16,7 @@ from wheelsched.cron.importers.aws_unresolved_values import (
 )
 from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, EventBridgeRuleOrigin, add_rule
+from wheelsched.cron.importers.fields import eventbridge as fields
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
@@ -27,11 +28,6 @@ _SAM_TARGETS: Final = ("AWS::Serverless::Function", "AWS::Serverless::StateMachi
 _NESTED: Final = ("AWS::CloudFormation::Stack", "AWS::CloudFormation::StackSet", "AWS::Serverless::Application")
 _ATTRIBUTES: Final = ("Type", "Properties", "Condition", "DependsOn", "Metadata", "DeletionPolicy", "UpdateReplacePolicy")
 _KNOWN_TRANSFORMS: Final = ("AWS::Serverless-2016-10-31", "AWS::LanguageExtensions")
-_SAM_TARGET_MEMBERS: Final = ("Input", "RetryPolicy", "DeadLetterConfig")
-_SAM_MEMBERS: Final = {
-    "Schedule": ("Schedule", "Name", "State", "Enabled", "Description", "RuleName", "RoleArn", "Target"),
-    "ScheduleV2": (*TIME_MEMBERS, "Name", "GroupName", "Description", "KmsKeyArn", "OmitName", "PermissionsBoundary", "RoleArn"),
-}
 # SAM reads YAML 1.1, which has more words for true and false than JSON.
 _WORDS: Final = {"yes": True, "on": True, "no": False, "off": False}
 
@@ -133,8 +129,8 @@ class _TemplateResourceReader:
     def _add_event(self, resource: JsonFieldReader, event: JsonFieldReader, origin: EventBridgeRuleOrigin) -> None:
         check_members(event, "Type", "Properties")
         given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
-        check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
-        target = {"Arn": self._evaluator.arn_of(self._logical_id)} | {member: given.get(member) for member in _SAM_TARGET_MEMBERS}
+        (fields.SAM_RULE if origin.is_rule else fields.SAM_SCHEDULE).check(given.value)
+        target = {"Arn": self._evaluator.arn_of(self._logical_id), "Input": given.get("Input")}
         if origin.is_rule:
             rule = {"Name": given.get("Name"), "ScheduleExpression": given.get("Schedule"), "State": _state(given), "Targets": [target]}
         else:

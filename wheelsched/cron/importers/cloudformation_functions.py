@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any, Final
 
 from wheelsched.core import exact_json
 from wheelsched.cron.importers.aws_unresolved_values import (
     AmbiguousYamlScalar,
     AwsTemplateExpansionBudget,
+    LambdaSettings,
     UnresolvedTemplateValue,
     joined,
     map_members,
@@ -18,6 +20,7 @@ from wheelsched.cron.importers.aws_unresolved_values import (
 from wheelsched.cron.importers.typed_fields import quoted
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
+_FUNCTIONS: Final = ("AWS::Lambda::Function", "AWS::Serverless::Function", "AWS::Lambda::Alias", "AWS::Lambda::Version")
 _REF_IS_NAME: Final = ("AWS::Scheduler::ScheduleGroup", "AWS::Events::EventBus")
 _SUBSTITUTION: Final = re.compile(r"\$\{([^{}]*)\}")
 
@@ -91,7 +94,35 @@ class CloudFormationEvaluator:
         properties = _member(self._section("Resources", logical_id), "Properties")
         names = (self.resolve(_member(properties, member)) for member in _NAME_PROPERTIES)
         name = next((name for name in names if isinstance(name, str) and name), logical_id)
-        return UnresolvedTemplateValue.deployed(f"the resource {logical_id}", resource=name)
+        return UnresolvedTemplateValue.deployed(f"the resource {logical_id}", resource=name, function=self._function(logical_id))
+
+    def _function(self, logical_id: str) -> LambdaSettings | None:
+        """Return the settings of a resource that is a Lambda function, or an alias or version of one."""
+        resource = self._section("Resources", logical_id)
+        kind, properties = _member(resource, "Type"), _member(resource, "Properties")
+        if kind not in _FUNCTIONS:
+            return None
+        layers = (properties, self._section("Globals", "Function") if kind == "AWS::Serverless::Function" else None)
+
+        def setting(name: str, inner: str | None = None) -> Any:
+            values = (self.resolve(_member(layer, name)) for layer in layers)
+            found = (_member(value, inner) if inner else value for value in values)
+            return next((value for value in found if value is not None), None)
+
+        retries = setting("EventInvokeConfig", "MaximumRetryAttempts")
+        if retries is None:
+            retries = self.resolve(self._retries_by_function.get(logical_id))
+        return LambdaSettings(setting("Timeout"), retries, setting("ReservedConcurrentExecutions"))
+
+    @cached_property
+    def _retries_by_function(self) -> dict[str, Any]:
+        """Return the retries that the template's `AWS::Lambda::EventInvokeConfig` resources set, by their function's logical ID."""
+        resources, found = self._template.get("Resources"), {}
+        for resource in resources.values() if isinstance(resources, dict) else ():
+            match resource:
+                case {"Type": "AWS::Lambda::EventInvokeConfig", "Properties": {"FunctionName": {"Ref": str(name)}} as properties}:
+                    found[name] = properties.get("MaximumRetryAttempts")
+        return found
 
     def _section(self, section: str, name: Any) -> Any:
         return _member(self._template.get(section), name)

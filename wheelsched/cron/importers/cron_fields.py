@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from wheelsched.cron import fields as grammar
 from wheelsched.cron.dialect_translation import translate_field
@@ -14,6 +14,7 @@ from wheelsched.cron.importers.plan import ImportEntryRejected
 _MONTHS: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _ITEM: Final = re.compile(r"(?P<base>[^/]*)(?:/(?P<step>.*))?")
+_STEPPED_STAR: Final = re.compile(r"\*/[0-9]+")
 REWRITE: Final = "correct it at the source, or create the schedule manually"
 
 
@@ -114,3 +115,14 @@ def written(kind: CronFieldKind, values: Iterable[int]) -> str:
         if value is not None:
             run.append(value)
     return ",".join(parts)
+
+
+def written_like(kind: CronFieldKind, source: Any, values: frozenset[int]) -> str:
+    """Format a set of values as a cron field, keeping the form `*/step` if `source`, the field as the user wrote it, has that form.
+
+    The form matters at DST changes: if the minute or hour begins with `*`, the schedule follows elapsed time. With a list of the same
+    values, it would follow the local clock.
+    """
+    if values == kind.everything:
+        return "*"
+    return source if isinstance(source, str) and _STEPPED_STAR.fullmatch(source) else written(kind, values)

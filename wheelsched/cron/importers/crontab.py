@@ -237,13 +237,12 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
     is_certain = time[0].startswith("@") or all(map(looks_like_field, time))
     collector.identify(*([name] if is_certain else []))
     timing = translate(time, warnings)
-    assumed = "no time zone is set, so UTC is assumed, although cron uses the machine's"
     named = own_zone or reading.zone
     if named is not None and PurePath(named).name == "localtime":
         if collector.settings.zone is None:
             raise ImportEntryRejected(f"the time zone {named} is that of the machine that runs cron", "give its name with --zone")
         named = None
-    zone = collector.zone_or_default(named, "the file", assumed)
+    zone = collector.required_zone(named, "without CRON_TZ, it follows the time zone of cron's machine")
     if reading.zone_is_tz and named and not own_zone:
         warnings.append(f"TZ={reading.zone} affects the schedule in some crons, and only the command in others; compare the runs")
     warnings += _command_warnings(user, command, stdin)

@@ -5,45 +5,26 @@ What is sent to a target becomes the payload: `{"target": ARN, "input": …}`, f
 
 from __future__ import annotations
 
-import difflib
-import re
 from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import format_instant
-from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
-from wheelsched.core.limits import TIMEOUT_S_LONG, WINDOW_S_MAX
-from wheelsched.core.names import valid_name
-from wheelsched.core.text_files import TextFileReadError
+from wheelsched.core.limits import WINDOW_S_MAX
 from wheelsched.cron import TimeZoneOffsets
-from wheelsched.cron.importers.aws_unresolved_values import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
+from wheelsched.cron.importers.aws_unresolved_values import UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
-from wheelsched.cron.importers.local_time_conversion import parse_instant
-from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, ScheduleToImport, capped_attempts
+from wheelsched.cron.importers.eventbridge_targets import DEFAULT_QUEUE, TargetJob, read_target, single_run
+from wheelsched.cron.importers.fields import eventbridge as fields
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, ScheduleToImport
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
-DEFAULT_QUEUE: Final = "eventbridge"
 RULE_EXPORT: Final = "import the output of `aws events describe-rule --name NAME`, with `list-targets-by-rule` as its Targets"
 SCHEDULE_EXPORT: Final = "import the output of `aws scheduler get-schedule --name NAME`"
 TIME_MEMBERS: Final = ("ScheduleExpression", "ScheduleExpressionTimezone", "StartDate", "EndDate", "State", "FlexibleTimeWindow")
 
-_COMMON: Final = ("Name", "Description", "ScheduleExpression", "State")
-_RULE_MEMBERS: Final = (*_COMMON, "EventBusName", "EventPattern", "RoleArn", "Tags", "Targets")
-_SCHEDULE_MEMBERS: Final = (*_COMMON, *TIME_MEMBERS, "ActionAfterCompletion", "GroupName", "KmsKeyArn", "Target")
-_EXPORT_MEMBERS: Final = (
-    *_RULE_MEMBERS,
-    *_SCHEDULE_MEMBERS,
-    "Arn",
-    "CreatedBy",
-    "CreationDate",
-    "LastModificationDate",
-    "ResponseMetadata",
-)
-_TARGET_MEMBERS: Final = ("Arn", "Id", "RoleArn", "Input", "InputPath", "InputTransformer", "RetryPolicy", "DeadLetterConfig")
 _STATES: Final = ("ENABLED", "DISABLED", "ENABLED_WITH_ALL_CLOUDTRAIL_MANAGEMENT_EVENTS")
-_EVENT_AGE_S_DEFAULT: Final = 86_400
 _EPOCH_S_MAX: Final = 253_402_300_800  # the year 10000
 
 
@@ -79,7 +60,8 @@ def add_rule(collector: ImportPlanBuilder, item: JsonFieldReader, origin: EventB
     if item.get("ManagedBy") is not None:
         collector.skip(origin.place, f"skipped: the rule is managed by {item.text('ManagedBy')}")
         return
-    warnings = _check_members(item, origin)
+    _check_fields(item, origin)
+    warnings: list[str] = []
     if item.get("ScheduleExpression") in (None, "") and item.get("EventPattern") is not None:
         collector.skip(origin.place, "skipped: an event rule has no schedule")
         return
@@ -97,24 +79,16 @@ def add_rule(collector: ImportPlanBuilder, item: JsonFieldReader, origin: EventB
         with collector.entry(f"{origin.place}, target {number + 1}" if len(targets) > 1 else origin.place):
             collector.identify(full_name)
             own = list(warnings)
-            template = _job_template(collector, item, origin, one, targets[number] if targets else None, own)
-            collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
+            job = _job(origin, one, targets[number] if targets else None, own)
+            collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, job, own))
 
 
-def _check_members(item: JsonFieldReader, origin: EventBridgeRuleOrigin) -> list[str]:
-    """Check an EventBridge rule or schedule for unknown properties, and return the warnings about them.
-
-    In a template, an unknown property raises `ImportEntryRejected`, because AWS would reject it too. In output of the AWS CLI, it is only a
-    warning, because a newer CLI version may have added it. But a property that looks like a misspelling raises `ImportEntryRejected` there
-    too.
-    """
+def _check_fields(item: JsonFieldReader, origin: EventBridgeRuleOrigin) -> None:
     if origin.is_template:
-        check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
-        return []
-    others = item.others(*_EXPORT_MEMBERS)
-    if any(difflib.get_close_matches(other[:60], _EXPORT_MEMBERS, 1, 0.8) for other in others):
-        check_members(item, *_EXPORT_MEMBERS)
-    return [f"not imported: {', '.join(others)}"] if others else []
+        (fields.RULE if origin.is_rule else fields.SCHEDULE).check(item.value)
+        return
+    # An export does not say whether it is a rule or a schedule, so the fields of both are read.
+    fields.SCHEDULE.check({name: value for name, value in item.value.items() if name not in fields.RULE.by_name})
 
 
 def _group_and_name(item: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str | None, str]:
@@ -169,7 +143,7 @@ def _planned(
     origin: EventBridgeRuleOrigin,
     name: str,
     source_name: str,
-    template: dict[str, Any],
+    job: TargetJob,
     warnings: list[str],
 ) -> ScheduleToImport:
     zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
@@ -184,8 +158,6 @@ def _planned(
         anchor_ms = start_ms if start_ms is not None else _instant(item, "CreationDate")
         since = "from the import" if anchor_ms is None else f"from {format_instant(anchor_ms)}"
         warnings.append(f"the interval counts {since}; AWS does not document when its own starts")
-    if item.get("ActionAfterCompletion") == "DELETE":
-        warnings.append("ActionAfterCompletion DELETE is not imported: a schedule that has ended is kept, and does nothing")
     state = item.text("State") or "ENABLED"
     if state not in _STATES:
         raise ImportEntryRejected(f"State is {quoted(state)}", "it must be ENABLED or DISABLED")
@@ -198,7 +170,8 @@ def _planned(
         every_s=timing.every_s,
         anchor_at_ms=anchor_ms,
         time_zone=zone.name,
-        job_template=template,
+        job_template=_job_template(collector, item, job),
+        max_concurrency=job.max_concurrency,
         paused=state == "DISABLED",
         start_at_ms=start_ms,
         end_at_ms=end_ms,
@@ -229,41 +202,21 @@ def _instant(item: JsonFieldReader, name: str) -> int | None:
                 f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z"
             )
         return round(seconds * 1000)
-    text = item.text(name)
-    if text is None:
-        return None
-    try:
-        return parse_instant(text)
-    except (ValueError, OverflowError):
-        raise ImportEntryRejected(
-            f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z"
-        ) from None
+    return item.instant(name)
 
 
-def _job_template(
-    collector: ImportPlanBuilder,
-    item: JsonFieldReader,
-    origin: EventBridgeRuleOrigin,
-    name: str,
-    target: JsonFieldReader | None,
-    warnings: list[str],
-) -> dict[str, Any]:
-    payload: dict[str, Any] = {"schedule": name}
-    queue = DEFAULT_QUEUE
-    # EventBridge starts a target and does not watch how long it runs.
-    template: dict[str, Any] = {"timeout_s": TIMEOUT_S_LONG}
+def _job(origin: EventBridgeRuleOrigin, name: str, target: JsonFieldReader | None, warnings: list[str]) -> TargetJob:
     if target is not None:
-        _check_target(target, origin, warnings)
-        address, queue = _address_and_queue(target, origin, warnings)
-        payload = {"target": address}
-        if (given := target.text("Input")) is not None:
-            payload["input"] = _input(given, warnings)
-        template |= _retry(target, warnings)
-    elif origin.is_template:
+        return read_target(target, origin.remedy, warnings)
+    if origin.is_template:
         warnings.append("it has no targets, so the payload has only its name")
     else:
         warnings.append("list-rules omits the targets, so the payload has only the rule's name; get them with list-targets-by-rule")
-    template = {"queue": collector.queue_or(queue), "payload": payload, **template}
+    return TargetJob(DEFAULT_QUEUE, {"schedule": name}, single_run())
+
+
+def _job_template(collector: ImportPlanBuilder, item: JsonFieldReader, job: TargetJob) -> dict[str, Any]:
+    template = {"queue": collector.queue_or(job.queue), "payload": job.payload, **job.limits}
     window = item.members("FlexibleTimeWindow")
     check_members(window, "Mode", "MaximumWindowInMinutes")
     if window.text("Mode") == "FLEXIBLE":
@@ -274,87 +227,3 @@ def _job_template(
     elif window.value and window.text("Mode") != "OFF":
         raise ImportEntryRejected(f"FlexibleTimeWindow.Mode is {quoted(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
     return template
-
-
-def _check_target(target: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> None:
-    extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
-    check_members(target, *_TARGET_MEMBERS, *extras)
-    for member in ("Input", "InputPath", "RetryPolicy"):
-        require_all(target.get(member), target.where(member), origin.remedy)
-    for member in ("InputPath", "InputTransformer"):
-        if target.get(member) not in (None, "", "$", {}):
-            raise ImportEntryRejected(
-                f"{member} builds the input from each event, and a schedule's payload is constant",
-                "replace it with Input; a handler finds the time in the job's scheduled_for",
-            )
-    if target.get("DeadLetterConfig"):
-        warnings.append("DeadLetterConfig is not imported: wheelsched keeps dead letters itself, see wheelsched dead-letters list")
-    if used := [name for name in extras if target.get(name)]:
-        warnings.append(f"left out of the payload: {', '.join(used)}")
-
-
-def _address_and_queue(target: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str, str]:
-    """Return the ARN of an EventBridge target, and the name of the queue for its jobs.
-
-    In a template, the ARN is usually only known at deploy time. In that case, return the target's name instead of the ARN, and append a
-    warning.
-    """
-    arn = target.get("Arn")
-    if isinstance(arn, UnresolvedTemplateValue):
-        has_resource = arn.pattern.startswith("arn:") and arn.pattern.count(":") >= 5
-        name = arn.resource or (target_name(arn.pattern) if has_resource else GAP)
-        if name and GAP not in name:
-            warnings.append("the target's ARN is only known at deploy time, so the payload has the target's name instead")
-            return name, valid_name(name)
-    require_value(arn, target.where("Arn"), origin.remedy)
-    text = target.needed_text("Arn")
-    return text, valid_name(target_name(text))
-
-
-def _input(text: str, warnings: list[str]) -> Any:
-    """Convert a target's `Input` for the payload: parse it if it is JSON, keeping numbers exact, and otherwise return the text."""
-    if "<aws.scheduler." in text:
-        warnings.append(
-            "EventBridge substitutes <aws.scheduler...> placeholders, but wheelsched passes them unchanged; "
-            "use the job's scheduled_for, attempt and idempotency_key instead"
-        )
-    try:
-        value = load_one_json(text, allow_repeats=True)
-    except TextFileReadError as error:
-        if text.lstrip().startswith(("{", "[")):
-            warnings.append(f"Input is {error.what}, so it is passed as text")
-        return text
-    reject_repeated_keys(value, None)
-    return value
-
-
-def target_name(arn: str) -> str:
-    """Derive a queue name from a target's ARN: the name of its function, queue or state machine.
-
-    A universal target, which calls an AWS API directly, gives its service and action, such as `sqs-sendMessage`.
-    """
-    parts = arn.split(":", 5)
-    if len(parts) < 6:
-        return DEFAULT_QUEUE
-    resource = parts[5]
-    if parts[2] == "scheduler" and resource.startswith("aws-sdk:"):
-        return resource.removeprefix("aws-sdk:").replace(":", "-")
-    pieces = re.split(r"[:/]", resource)
-    # A function's resource is `function:NAME:VERSION`; most others end with their name.
-    return pieces[1] if parts[2] == "lambda" and len(pieces) > 1 else pieces[-1]
-
-
-def _retry(target: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
-    policy = target.members("RetryPolicy")
-    check_members(policy, "MaximumRetryAttempts", "MaximumEventAgeInSeconds")
-    found: dict[str, Any] = {}
-    retries = policy.count("MaximumRetryAttempts")
-    if retries is not None:
-        attempts, description = capped_attempts(retries)
-        found["retry"] = {"max_attempts": attempts}
-        warnings += description
-    age_s = policy.count("MaximumEventAgeInSeconds")
-    if age_s is not None and age_s != _EVENT_AGE_S_DEFAULT:
-        found["start_deadline_s"] = age_s
-        warnings.append("MaximumEventAgeInSeconds limits all attempts, but start_deadline_s limits only the start of the first")
-    return found

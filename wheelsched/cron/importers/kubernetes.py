@@ -1,8 +1,7 @@
 """Import Kubernetes CronJobs from YAML or JSON, including several documents or a list (`kubectl get cronjobs -A -o yaml`).
 
-The controller's behaviour is preserved. `backoffLimit` counts retries (6 by default), and the backoff grows from 10 s to 6 minutes. After
-an outage only the latest missed run starts (our default). Without `activeDeadlineSeconds` a job has no time limit (`timeout_s` is the
-maximum). The controller's cron library (robfig/cron 3, `ParseStandard`) differs from crontab(5) in one rule; see `translate`.
+The controller's behaviour is preserved, as `fields/kubernetes.py` says for each field. Its cron library (robfig/cron 3, `ParseStandard`)
+differs from crontab(5) in one rule; see `translate`.
 """
 
 from __future__ import annotations
@@ -13,20 +12,13 @@ from typing import Any, Final
 from wheelsched import cron
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import LineTrackingDict
-from wheelsched.core.limits import TIMEOUT_S_LONG
+from wheelsched.core.limits import ATTEMPTS_MAX, TIMEOUT_S_LONG
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldItem, CronFieldKind, check_plain, items_of, translated
+from wheelsched.cron.importers.fields import kubernetes as fields
 from wheelsched.cron.importers.kubernetes_manifest_reader import KubernetesObject, check_keys, manifests, placeholder_in
-from wheelsched.cron.importers.plan import (
-    ImportEntryRejected,
-    ImportPlan,
-    ImportPlanBuilder,
-    ImportSettings,
-    ScheduleToImport,
-    capped_attempts,
-    capped_timeout,
-)
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings, ScheduleToImport, attempts_of
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "kubernetes"
@@ -34,21 +26,9 @@ DEFAULT_QUEUE: Final = "kubernetes"
 # `startingDeadlineSeconds` allows (`syncCronJob` in `cronjob_controllerv2.go`).
 _OVERLAPS: Final = {"Allow": "allow", "Forbid": "buffer_one", "Replace": "replace"}
 _BACKOFF_LIMIT_DEFAULT: Final = 6
-_SPEC: Final = ("schedule", "timeZone", "startingDeadlineSeconds", "concurrencyPolicy", "suspend", "jobTemplate")
-_JOB_SPEC: Final = ("template", "backoffLimit", "activeDeadlineSeconds", "completions", "parallelism")
-# These only say how long Kubernetes keeps finished Jobs.
-_HOUSEKEEPING: Final = ("successfulJobsHistoryLimit", "failedJobsHistoryLimit", "ttlSecondsAfterFinished")
+_BACKOFF_S, _BACKOFF_S_MAX = 10, 360
 # What a pod may need besides its command. A warning names these, so that the first run does not fail unexpectedly.
-_POD_EXTRAS: Final = (
-    "initContainers",
-    "volumes",
-    "serviceAccountName",
-    "nodeSelector",
-    "affinity",
-    "tolerations",
-    "securityContext",
-    "imagePullSecrets",
-)
+_POD_EXTRAS: Final = ("volumes", "serviceAccountName", "nodeSelector", "affinity", "tolerations", "securityContext", "imagePullSecrets")
 _CONTAINER_EXTRAS: Final = ("envFrom", "volumeMounts", "resources", "securityContext", "workingDir", "lifecycle")
 
 
@@ -83,7 +63,8 @@ def _add(collector: ImportPlanBuilder, manifest: KubernetesObject) -> None:
         _check_rendered(manifest, spec.where(member), spec.get(member))
     if found := manifest.unrendered(spec.value):
         raise ImportEntryRejected(f"spec has the placeholder {found}", manifest.render_remedy(found))
-    collector.add(_planned(collector, place, spec, metadata, name, namespace))
+    _check_fields(top)
+    collector.add(_planned(collector, place, top, name, namespace))
 
 
 def _check_rendered(manifest: KubernetesObject, path: str, value: Any) -> None:
@@ -105,41 +86,42 @@ def _skip(collector: ImportPlanBuilder, manifest: KubernetesObject, top: JsonFie
     collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
-def _check_members(members: JsonFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
-    """Check one object of a CronJob manifest for fields that are not in `known`.
+def _check_fields(top: JsonFieldReader) -> None:
+    """Check each level of a CronJob, down to its containers, against its table."""
+    job_template = top.members("spec").members("jobTemplate")
+    pod_template = job_template.members("spec").members("template")
+    pod = pod_template.members("spec")
+    for table, members in (
+        (fields.CRONJOB, top),
+        (fields.SPEC, top.members("spec")),
+        (fields.TEMPLATE, job_template),
+        (fields.JOB, job_template.members("spec")),
+        (fields.TEMPLATE, pod_template),
+        (fields.POD, pod),
+        *((fields.CONTAINER, container) for container in (*pod.objects("containers"), *pod.objects("initContainers"))),
+    ):
+        table.check(members.value, members.path)
 
-    Raise `ImportEntryRejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that
-    are not imported in a warning.
-    """
-    others = members.others(*known, *_HOUSEKEEPING)
-    spellings = {name.lower(): name for name in known}
-    for name in others:
-        if meant := spellings.get(re.sub("[-_]", "", name).lower()):
-            raise ImportEntryRejected(f"{members.where(name)} is not a field that Kubernetes knows", f"write {meant}, or remove it")
-    if others:
-        warnings.append(f"not imported: {', '.join(map(members.where, others))}")
 
-
-def _planned(
-    collector: ImportPlanBuilder, place: str, spec: JsonFieldReader, metadata: JsonFieldReader, name: str, namespace: str | None
-) -> ScheduleToImport:
+def _planned(collector: ImportPlanBuilder, place: str, top: JsonFieldReader, name: str, namespace: str | None) -> ScheduleToImport:
+    spec, metadata = top.members("spec"), top.members("metadata")
     warnings: list[str] = []
     source = spec.needed_text("schedule")
-    zone, rest = _zone_of(collector, spec, source, warnings)
+    zone, rest = _zone_of(spec, source, warnings)
     timing = _time(rest, warnings)
     job = spec.members("jobTemplate").members("spec")
-    _check_members(spec, _SPEC, warnings)
-    _check_members(spec.members("jobTemplate"), ("metadata", "spec"), warnings)
-    _check_members(job, _JOB_SPEC, warnings)
     template: dict[str, Any] = {"queue": collector.queue_or(DEFAULT_QUEUE)}
     template["payload"] = _payload(job, name, namespace, warnings)
-    template |= _limits(job, warnings)
+    template |= _limits(job)
     own = {"cronjob": name} | ({"namespace": namespace} if namespace else {})
     labels = {key: value for key, value in _labels(metadata.members("labels")).items() if key not in own}
     template["labels"] = own | labels
     deadline_s = spec.count("startingDeadlineSeconds")
-    if timing.every_s is not None:
-        warnings.append("@every counts from the CronJob's creation, but every_s counts from the import")
+    anchor_ms = None
+    if timing.every_s is None:
+        zone = collector.required_zone(zone, "without spec.timeZone, it follows the time zone of kube-controller-manager")
+    else:
+        anchor_ms = top.members("status").instant("lastScheduleTime") or metadata.instant("creationTimestamp")
     return ScheduleToImport(
         name=collector.full_name(f"{namespace}.{name}" if namespace else name),
         place=place,
@@ -147,7 +129,8 @@ def _planned(
         source_name=f"{namespace}/{name}" if namespace else name,
         cron=timing.cron,
         every_s=timing.every_s,
-        time_zone=zone,
+        anchor_at_ms=anchor_ms,
+        time_zone=zone or "UTC",
         job_template=template,
         missed_runs=None if deadline_s is None else {"policy": "run_latest", "starting_deadline_s": deadline_s},
         overlap=_overlap(spec),
@@ -167,8 +150,8 @@ def _labels(labels: JsonFieldReader) -> dict[str, str]:
     return found
 
 
-def _zone_of(collector: ImportPlanBuilder, spec: JsonFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
-    """Return a CronJob's time zone, and its cron expression `source` without any `TZ=` or `CRON_TZ=` prefix."""
+def _zone_of(spec: JsonFieldReader, source: str, warnings: list[str]) -> tuple[str | None, str]:
+    """Return a CronJob's time zone or None, and its cron expression `source` without any `TZ=` or `CRON_TZ=` prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
     if zone is not None:
@@ -177,8 +160,7 @@ def _zone_of(collector: ImportPlanBuilder, spec: JsonFieldReader, source: str, w
             raise ImportEntryRejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "remove one of them")
         warnings.append(f"the schedule contains the time zone ({prefix}), which Kubernetes does not officially support")
         return zone, rest
-    assumed = "CronJobs without timeZone follow the clock of kube-controller-manager; UTC is assumed"
-    return collector.zone_or_default(named, "all documents", assumed), rest
+    return named, rest
 
 
 def _time(text: str, warnings: list[str]) -> cron.CronTranslation:
@@ -239,26 +221,38 @@ def _overlap(spec: JsonFieldReader) -> str | None:
     return _OVERLAPS[policy]
 
 
-def _limits(job: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
+def _limits(job: JsonFieldReader) -> dict[str, Any]:
+    pod = job.members("template").members("spec")
+    if pod.text("restartPolicy") not in (None, "Never", "OnFailure"):
+        raise ImportEntryRejected(f"{pod.where('restartPolicy')} is {quoted(pod.get('restartPolicy'))}", "write Never or OnFailure")
+    job_limit_s, pod_limit_s = _deadline_s(job), _deadline_s(pod)
     limit = job.count("backoffLimit")
-    attempts, description = capped_attempts(_BACKOFF_LIMIT_DEFAULT if limit is None else limit)
-    warnings += description
-    deadline_s = job.number("activeDeadlineSeconds")
+    retries = min(_BACKOFF_LIMIT_DEFAULT if limit is None else limit, _retries_within(job_limit_s))
+    retry = {"max_attempts": attempts_of(retries, job.where("backoffLimit"))}
+    if retries:
+        retry |= {"initial_backoff_s": _BACKOFF_S, "max_backoff_s": _BACKOFF_S_MAX, "jitter": False}
+    return {"retry": retry, "timeout_s": min(job_limit_s, pod_limit_s)}
+
+
+def _deadline_s(spec: JsonFieldReader) -> float:
+    deadline_s = spec.number("activeDeadlineSeconds")
     if deadline_s is not None and deadline_s <= 0:
-        raise ImportEntryRejected(f"jobTemplate.spec.activeDeadlineSeconds is {deadline_s:g}", "write a number above 0")
-    timeout_s, description = capped_timeout(TIMEOUT_S_LONG if deadline_s is None else deadline_s)
-    warnings += description
-    if deadline_s is not None and attempts > 1:
-        warnings.append("activeDeadlineSeconds limits all attempts together, but timeout_s limits each attempt")
-    for name in ("completions", "parallelism"):
-        if (job.count(name) or 1) > 1:
-            warnings.append(f"{name} {job.count(name)} is not imported: each run is one job; create several in the handler, or use a flow")
-    return {"retry": {"max_attempts": attempts, "initial_backoff_s": 10, "max_backoff_s": 360}, "timeout_s": timeout_s}
+        raise ImportEntryRejected(f"{spec.where('activeDeadlineSeconds')} is {deadline_s:g}", "write a number above 0")
+    return min(deadline_s or TIMEOUT_S_LONG, TIMEOUT_S_LONG)
+
+
+def _retries_within(deadline_s: float) -> int:
+    """Return how many retries can start before a Job's deadline, if every attempt fails at once."""
+    retries, waited_s = 0, _BACKOFF_S
+    while waited_s < deadline_s and retries < ATTEMPTS_MAX:
+        retries += 1
+        waited_s += min(_BACKOFF_S << retries, _BACKOFF_S_MAX)
+    return retries
 
 
 def _payload(job: JsonFieldReader, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
     pod = job.members("template").members("spec")
-    containers = [JsonFieldReader.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
+    containers = pod.objects("containers")
     if not containers:
         raise ImportEntryRejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
@@ -269,10 +263,12 @@ def _payload(job: JsonFieldReader, name: str, namespace: str | None, warnings: l
         payload |= described[0]
     else:
         payload["containers"] = described
+    if first := pod.objects("initContainers"):
+        payload["init_containers"] = [_container(container, warnings) for container in first]
     left_out = [extra for extra in _POD_EXTRAS if pod.get(extra)]
     left_out += [extra for extra in _CONTAINER_EXTRAS if any(container.get(extra) for container in containers)]
     if left_out:
-        warnings.append(f"the payload has image, command, args and env; left out: {', '.join(dict.fromkeys(left_out))}")
+        warnings.append(f"left out of the payload: {', '.join(dict.fromkeys(left_out))}")
     return payload
 
 
@@ -285,20 +281,13 @@ def _container(container: JsonFieldReader, warnings: list[str]) -> dict[str, Any
     for name in ("command", "args"):
         if container.get(name) is not None:
             described[name] = container.texts(name)
-    env, elsewhere = {}, []
-    for number, value in enumerate(container.items("env")):
-        variable = JsonFieldReader.of(value, f"{container.where('env')}[{number}]")
-        if variable.get("valueFrom") is not None:
-            elsewhere.append(variable.needed_text("name"))
-        else:
-            env[variable.needed_text("name")] = variable.text("value") or ""
+    variables = list(dict.fromkeys(variable.needed_text("name") for variable in container.objects("env")))
     if found := placeholder_in(described.get("image")):
         warnings.append(f"the image has the placeholder {found}, which is passed on unchanged")
-    words = " ".join([*described.get("command", ()), *described.get("args", ()), *env.values()])
-    if used := [name for name in (*env, *elsewhere) if f"$({name})" in words]:
+    words = " ".join([*described.get("command", ()), *described.get("args", ())])
+    if used := [name for name in variables if f"$({name})" in words]:
         warnings.append(f"Kubernetes substitutes $({used[0]}), but the payload has it unchanged; substitute it in the handler")
-    if env:
-        described["env"] = env
-    if elsewhere:
-        warnings.append(f"env from secrets, config maps or fields is not imported: {', '.join(elsewhere)}")
+    if variables:
+        described["variables"] = variables
+        warnings.append(f"the values of variables are not stored, so set them on the worker: {', '.join(variables)}")
     return described

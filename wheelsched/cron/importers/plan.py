@@ -34,6 +34,7 @@ from wheelsched.cron.long_steps import without_long_steps
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"
+_CONCURRENCY_MAX: Final = 1_000_000
 _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 
@@ -73,7 +74,7 @@ class ImportSettings:
     `now_ms` is the time from which upcoming runs are computed.
     `queue`, if set, is the queue for all jobs, instead of the queues that the input names.
     `prefix` is added to every schedule's name.
-    `zone` is the time zone to use if the input names none. If it is None, UTC is assumed and the plan gets a note.
+    `zone` is the time zone to use if the input names none. If it is None, an entry that follows its machine's zone is a problem.
     `origin` identifies the imported file, if known. Schedules are labelled with it, so that a later import can find those that were removed
     from the file.
     """
@@ -104,6 +105,7 @@ class ScheduleToImport:
     anchor_at_ms: int | None = None
     missed_runs: dict[str, Any] | None = None
     overlap: str | None = None
+    max_concurrency: int | None = None
     paused: bool = False
     start_at_ms: int | None = None
     end_at_ms: int | None = None
@@ -126,7 +128,12 @@ class ScheduleToImport:
         else:
             body["every_s"] = self.every_s
         body |= {name: format_instant(at_ms) for name, at_ms in instants.items() if at_ms is not None}
-        given = {"jitter_s": self.jitter_s, "missed_runs": self.missed_runs, "overlap": self.overlap}
+        given = {
+            "jitter_s": self.jitter_s,
+            "missed_runs": self.missed_runs,
+            "overlap": self.overlap,
+            "max_concurrency": self.max_concurrency,
+        }
         body |= {name: value for name, value in given.items() if value is not None}
         if self.paused:
             body["paused"] = True
@@ -262,17 +269,12 @@ class ImportPlanBuilder:
     def note(self, place: str, what: str, remedy: str = "") -> None:
         self._notes[ImportProblem(place, what, remedy)] = None
 
-    def zone_or_default(self, named: str | None, place: str, assumed: str) -> str:
-        """Return `named`, the source's time zone, or else the user's `--zone`, or else UTC.
-
-        If it falls back to UTC, add the message `assumed` to the plan as a note at `place`.
-        """
-        if named is not None:
-            return named
-        if self.settings.zone is None:
-            self.note(place, assumed, "give --zone if that is wrong")
-            return "UTC"
-        return self.settings.zone
+    def required_zone(self, named: str | None, cause: str) -> str:
+        """Return `named`, the source's time zone, or else the user's `--zone`. Without either, raise `ImportEntryRejected` with `cause`."""
+        zone = named or self.settings.zone
+        if zone is None:
+            raise ImportEntryRejected(cause, "give the zone with --zone, such as --zone UTC")
+        return zone
 
     def queue_or(self, default: str) -> str:
         return self.settings.queue if self.settings.queue is not None else default
@@ -388,18 +390,11 @@ def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:
     return what, remedy or "correct it at the source, or create the schedule manually"
 
 
-def capped_attempts(retries: int) -> tuple[int, tuple[str, ...]]:
-    """Convert a number of retries to `retry.max_attempts`. Also return a warning if the value had to be capped."""
-    if retries + 1 <= ATTEMPTS_MAX:
-        return retries + 1, ()
-    return ATTEMPTS_MAX, (f"{retries} retries become {ATTEMPTS_MAX} attempts, the most a job can have",)
-
-
-def capped_timeout(seconds: float) -> tuple[float, tuple[str, ...]]:
-    """Cap a time limit at the longest `timeout_s` that a job may have. Return the result, and a warning if it was capped."""
-    if seconds <= TIMEOUT_S_MAX:
-        return seconds, ()
-    return TIMEOUT_S_MAX, (f"a time limit of {seconds:g} s becomes {TIMEOUT_S_MAX} s, the longest an attempt can run",)
+def attempts_of(retries: int, field_name: str) -> int:
+    """Convert a number of retries to `retry.max_attempts`. Raise `ImportEntryRejected` if a job cannot have that many."""
+    if retries >= ATTEMPTS_MAX:
+        raise ImportEntryRejected(f"{field_name} allows more than {ATTEMPTS_MAX - 1} retries, the most that a job can have", "lower it")
+    return retries + 1
 
 
 def whole(number: float) -> int | float:
@@ -433,6 +428,7 @@ def _check_bounds(schedule: ScheduleToImport) -> None:
     template = schedule.job_template
     for name, value, low, high in (
         ("every_s", schedule.every_s, EVERY_S_MIN, DELAY_S_MAX),
+        ("max_concurrency", schedule.max_concurrency, 1, _CONCURRENCY_MAX),
         ("jitter_s", schedule.jitter_s, 0, WINDOW_S_MAX),
         ("missed_runs.starting_deadline_s", (schedule.missed_runs or {}).get("starting_deadline_s"), 0, DELAY_S_MAX),
         ("timing.window_s", (template.get("timing") or {}).get("window_s"), 1, WINDOW_S_MAX),

@@ -12,6 +12,7 @@ from wheelsched.core import exact_json
 from wheelsched.core.json_documents import LineTrackingDict, load_one_json
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron.importers.aws_unresolved_values import (
+    LambdaSettings,
     UnresolvedTemplateValue,
     check_members,
     line_of,
@@ -24,6 +25,7 @@ from wheelsched.cron.importers.aws_unresolved_values import (
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
 from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
+from wheelsched.cron.importers.fields import eventbridge as fields
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.serverless_variables import ServerlessVariableResolver
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
@@ -32,11 +34,7 @@ _EXPORT: Final = (
     "import the output of `serverless print --stage STAGE`, or the deployed schedules from `aws events list-rules` "
     "and `aws scheduler get-schedule`"
 )
-_COMMON: Final = ("name", "description", "enabled", "input", "inputPath", "inputTransformer")
-_MEMBERS: Final = {
-    "schedule": (*_COMMON, "rate", "method", "timezone", "roleArn", "role"),
-    "eventBridge": (*_COMMON, "schedule", "pattern", "eventBus", "retryPolicy", "deadLetterQueueArn"),
-}
+_EVENTS: Final = {"schedule": fields.SERVERLESS_SCHEDULE, "eventBridge": fields.SERVERLESS_RULE}
 _READ_SECTIONS: Final = ("functions", "stepFunctions", "resources")
 _DATA_SECTIONS: Final = ("custom", "params", "stages", "provider")
 _SCHEDULING_PLUGIN: Final = re.compile(r"warm|cron|schedul")
@@ -85,7 +83,7 @@ class _ServerlessServiceReader:
             for key, value in targets.items():
                 line = line_of(targets, key, self._line)
                 with self._collector.at(f"line {line} ({key})"):
-                    self._read_events(key, require_object(value, "its definition", _EXPORT), line)
+                    self._read_events(key, require_object(value, "its definition", _EXPORT), line, is_function=targets is functions)
         read_cloudformation(self._collector, self._template, line_of(self._service, "resources", self._line), export=_EXPORT)
 
     def _place(self, section: str) -> str:
@@ -124,11 +122,11 @@ class _ServerlessServiceReader:
                 remedy = "if it does, import the CloudFormation template that `serverless package` writes"
                 self._collector.note(self._place("plugins"), f"the plugin {quoted(plugin)} may add or change schedules", remedy)
 
-    def _read_events(self, key: str, function: JsonFieldReader, line: int) -> None:
+    def _read_events(self, key: str, function: JsonFieldReader, line: int, *, is_function: bool) -> None:
         if mentions_schedule({name: value for name, value in function.value.items() if name != "events"}):
             self._collector.problem(f"line {line} ({key})", "it has a schedule outside events", "check the spelling and indentation")
         require_value(function.get("events"), "events", _EXPORT)
-        target, count = self._target(key, function), 0
+        target, count = self._target(key, function, self._lambda_settings(function) if is_function else None), 0
         for value in function.items("events"):
             if not _may_be_scheduled(value):
                 continue
@@ -138,10 +136,17 @@ class _ServerlessServiceReader:
                 name = target.name if count == 1 else f"{target.name}.{count}"
                 self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
 
-    def _target(self, key: str, function: JsonFieldReader) -> _InvocationTarget:
+    def _lambda_settings(self, function: JsonFieldReader) -> LambdaSettings:
+        provider = self._service.get("provider")
+        timeout_s = function.get("timeout") or self._variables.resolve(provider.get("timeout") if isinstance(provider, dict) else None)
+        written = (timeout_s, function.get("maximumRetryAttempts"), function.get("reservedConcurrency"))
+        return LambdaSettings(*map(self._evaluator.resolve, written))
+
+    def _target(self, key: str, function: JsonFieldReader, settings: LambdaSettings | None) -> _InvocationTarget:
         service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
         service = service.get("name") if isinstance(service, dict) else service
-        arn = UnresolvedTemplateValue.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
+        name = own_name if isinstance(own_name, str) and own_name else key
+        arn = UnresolvedTemplateValue.deployed(f"the function {key}", resource=name, function=settings)
         return _InvocationTarget(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
     def _obstacle(self, key: str, function: JsonFieldReader) -> ImportEntryRejected | None:
@@ -170,7 +175,7 @@ class _ServerlessServiceReader:
         check_members(event, kind)
         value = event.get(kind)
         given = JsonFieldReader({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
-        check_members(given, *_MEMBERS[kind])
+        _EVENTS[kind].check(given.value)
         method = require_value(given.get("method"), "method", _EXPORT)
         if method not in (None, "eventBus", "scheduler"):
             raise ImportEntryRejected(f"method is {quoted(method)}", "write eventBus or scheduler")
@@ -191,18 +196,11 @@ class _ServerlessServiceReader:
 
     def _rule(self, given: JsonFieldReader, target: _InvocationTarget, kind: str, *, is_rule: bool) -> dict[str, Any]:
         """Return the EventBridge rule or schedule that the Serverless Framework generates for an event, without `ScheduleExpression`."""
-        policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
-        check_members(policy, "maximumEventAge", "maximumRetryAttempts")
         sent = {
             "Arn": target.arn,
             "Input": _input(given.get("input"), parses_body=kind == "schedule"),
             "InputPath": given.get("inputPath"),
             "InputTransformer": given.get("inputTransformer"),
-            "DeadLetterConfig": given.get("deadLetterQueueArn"),
-            "RetryPolicy": {
-                "MaximumEventAgeInSeconds": policy.get("maximumEventAge"),
-                "MaximumRetryAttempts": policy.get("maximumRetryAttempts"),
-            },
         }
         enabled = given.get("enabled")
         rule = {"Name": given.get("name"), "State": None if enabled is None else state_of(enabled, "enabled")}
@@ -219,7 +217,7 @@ def _may_be_scheduled(event: Any) -> bool:
     return (
         isinstance(event, UnresolvedTemplateValue)
         or mentions_schedule(event)
-        or any(difflib.get_close_matches(kind[:60], _MEMBERS, 1, 0.8) for kind in kinds)
+        or any(difflib.get_close_matches(kind[:60], _EVENTS, 1, 0.8) for kind in kinds)
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import TextFileReadError, normalise
+from wheelsched.cron.importers.local_time_conversion import parse_instant
 from wheelsched.cron.importers.plan import ImportEntryRejected
 
 _SHOWN_MAX: Final = 60
@@ -85,6 +86,18 @@ class JsonFieldReader:
 
     def items(self, name: str) -> list[Any]:
         return list(self._typed(name, list, "a list") or ())
+
+    def objects(self, name: str) -> list[JsonFieldReader]:
+        return [JsonFieldReader.of(value, f"{self.where(name)}[{number}]") for number, value in enumerate(self.items(name))]
+
+    def instant(self, name: str) -> int | None:
+        """Return a timestamp with an offset in Unix milliseconds. One before 1970 becomes 0."""
+        text = self.text(name)
+        try:
+            return None if text is None else max(parse_instant(text), 0)
+        except (ValueError, OverflowError):
+            what = f"{self.where(name)} is {quoted(text)}, not a timestamp with an offset"
+            raise ImportEntryRejected(what, "write one such as 2027-01-05T09:00:00Z") from None
 
     def texts(self, name: str) -> list[str]:
         found = self.items(name)

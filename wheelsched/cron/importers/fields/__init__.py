@@ -6,7 +6,13 @@ each row. `table.py` has their shape.
 
 from typing import Final
 
-from wheelsched.cron.importers.fields import crontab
+from wheelsched.cron.importers.fields import airflow, celery_beat, crontab, eventbridge, kubernetes
 
 # Keyed by `ImportPlan.source`.
-TABLES_BY_SOURCE: Final = {"crontab": crontab.TABLES}
+TABLES_BY_SOURCE: Final = {
+    "crontab": crontab.TABLES,
+    "k8s-cronjob": kubernetes.TABLES,
+    "celery-beat": celery_beat.TABLES,
+    "airflow": airflow.TABLES,
+    "eventbridge": eventbridge.TABLES,
+}

@@ -65,8 +65,8 @@ class FieldTable:
                 raise ImportEntryRejected(f"{where} cannot be imported: {row.text}", row.remedy)
 
     def _hint(self, unknown: str) -> str:
-        spellings = {_letters(name): name for name in self.by_name}
-        if close := difflib.get_close_matches(_letters(unknown[:60]), spellings, 1, 0.8):
+        spellings = {_letters(name): name for name in reversed(self.by_name)}
+        if close := difflib.get_close_matches(_letters(unknown[:60]), spellings, 1, 0.85):
             return f"did you mean {spellings[close[0]]}?"
         return "check its spelling and indentation, or remove it from the file if it does not affect when or how long the job runs"
 
