@@ -12,6 +12,7 @@ from tests.harness.key_checks import KEY_LETTERS, check_key_index
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
+from wheelsched.model.expiries import expiry_key, expiry_ms
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
 from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
@@ -85,6 +86,7 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
             cells[state.status * 3 + state.priority] += 1
     assert {key: decode_counts(row).cells for key, row in rows[keys.COUNTS].items()} == counted
     check_stored_bytes(rows)
+    _check_expiries(rows)
     check_key_index(states.values(), rows[keys.SCHEDULES], group_count)
     redriven = {key[2:18] for key, row in rows[keys.ATTEMPTS].items() if decode_attempt(row).cause in ("redrive", "child_redriven")}
     check_fan_out_index(states.values(), rows[keys.SCHEDULES], group_count, redriven | {s.job_id for s in alive if s.attempt_base})
@@ -106,6 +108,16 @@ def check_stored_bytes(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
         summed[keys.counts_key(group, header.tenant, header.queue)] += len(spec) + len(payload) + outcome_bytes + log_bytes
     assert not logs, "a log has outlived its job"
     assert {key: decode_counts(row).stored_bytes for key, row in rows[keys.COUNTS].items()} == summed
+
+
+def _check_expiries(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
+    """Assert that each finished job with a retention of its own is in the expiry index. Only a job with an owner may have moved there."""
+    indexed = {key[-16:] for key in rows[keys.SCHEDULES] if key[2:3] == b"X"}
+    for key, row in rows[keys.DONE].items():
+        done = decode_done(row)
+        if (at_ms := expiry_ms(done.state, done.job)) is not None:
+            is_in_place = expiry_key(int.from_bytes(key[:2]), at_ms, done.state.job_id) in rows[keys.SCHEDULES]
+            assert is_in_place or (done.state.run is not None and done.state.job_id in indexed), f"would never expire: {done.state}"
 
 
 def _same(family: str, rows: Mapping[bytes, bytes], wanted: set[bytes]) -> None:
@@ -145,7 +157,7 @@ def check_schedules(store: Store, group_count: int) -> None:
     (`one_job_per_occurrence`). A schedule counts exactly its unfinished runs, and no row is missing or orphaned.
     """
     rows = all_rows(store)
-    rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in KEY_LETTERS + FAN_OUT_LETTERS}
+    rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in (*KEY_LETTERS, *FAN_OUT_LETTERS, b"X")}
     runs = [state for row in rows[keys.STATE].values() if (state := decode_state(row)).run is not None]
     runs = [state for state in runs if state.status != Status.DISCARDED]
     wanted = {flow_key(group_of(s.job_id, group_count), s.job_id) for s in runs if is_flow(s) and s.first_started_at_ms}

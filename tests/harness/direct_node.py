@@ -21,7 +21,18 @@ from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import (
+    AnyCommand,
+    Cancel,
+    CancelUnstarted,
+    Create,
+    DiscardJob,
+    Redrive,
+    ReleaseLease,
+    Reply,
+    RunNow,
+    UpdateJob,
+)
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
@@ -113,6 +124,8 @@ class DirectNode(TestNode):
         max_backoff_s: float = 600.0,
         timeout_s: float = 3_600.0,
         start_deadline_s: float | None = None,
+        retention_s: float | None = None,
+        dead_retention_s: float | None = None,
         labels: Mapping[str, str] | None = None,
         key: str = "",
         spread_s: float = 0.0,
@@ -125,6 +138,8 @@ class DirectNode(TestNode):
             initial_backoff_ms=_ms(initial_backoff_s),
             max_backoff_ms=_ms(max_backoff_s),
             timeout_ms=_ms(timeout_s),
+            retention_ms=-1 if retention_s is None else _ms(retention_s),
+            dead_retention_ms=-1 if dead_retention_s is None else _ms(dead_retention_s),
             start_deadline_ms=-1 if start_deadline_s is None else _ms(start_deadline_s),
             labels=dict(labels or {}),
         )
@@ -188,6 +203,9 @@ class DirectNode(TestNode):
 
     async def cancel(self, job: Job) -> JobState:
         return _state(await self.propose(Cancel(_id(job), self.tenant)))
+
+    async def cancel_unstarted(self, job: Job) -> JobState:
+        return _state(await self.propose(CancelUnstarted(_id(job), self.tenant)))
 
     async def run_now(self, job: Job) -> JobState:
         return _state(await self.propose(RunNow(_id(job), self.tenant)))

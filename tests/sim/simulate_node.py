@@ -43,6 +43,8 @@ WORKERS: Final = ("w1", "w2", "w3")
 DELAYS_S: Final = (0.0, 0.0, 0.001, 1.0, 5.0, 59.0, 60.0, 600.0, 3_600.0, 90_000.0, 31_622_400.0)
 ADVANCES_S: Final = (0.001, 0.25, 1.0, 5.0, 30.0, 45.0, 61.0, 300.0, 3_000.0, 3_500.0)  # below the shortest retention
 STEPS_S: Final = (-3_600.0, -60.0, -1.0, -0.005, -0.001, 0.003, 1.0, 60.0, 3_600.0)
+# A job that ends during a move of the clock must outlast that move, so that the model sees how it ended.
+RETENTIONS_S: Final = (3_601.0, 7_200.0, 60 * 86_400.0)
 LEASES_S: Final = (1.0, 5.0, 45.0, 600.0)
 # Whoever still waits after this many turns of a loop on which nothing else happens was forgotten.
 QUIET_TURNS: Final = 60
@@ -58,6 +60,9 @@ class ModelJob:
     claim_ms: int = 0  # what a heartbeat gets that names no length
     timeout_ms: int = 0  # monotonic
     gone: bool = False
+    was_released: bool = False  # by a worker that had received it
+    retention_ms: int = -1
+    dead_retention_ms: int = -1
 
     @property
     def leased(self) -> bool:
@@ -115,6 +120,7 @@ class Simulation:
             ("create_keyed", self.create_keyed, 4),
             ("update", self.update, 5),
             ("cancel", self.cancel, 6),
+            ("cancel_unstarted", self.cancel_unstarted, 3),
             ("run_now", self.run_now, 4),
             ("claim", self.claim, 14),
             ("complete", self.complete, 12),
@@ -225,6 +231,8 @@ class Simulation:
             job.gone = True
             return
         now = record.state
+        job.retention_ms, job.dead_retention_ms = record.spec.retention_ms, record.spec.dead_retention_ms
+        job.was_released = record.spec.attempt_data.was_released
         if job.leased and now.version != before.version:
             self._check_expiry(name, job, now)
         elif job.leased:
@@ -258,6 +266,8 @@ class Simulation:
         if state.status not in FINAL:
             return False
         kept_ms = 90 * 86_400_000 if state.status == Status.DEAD else self.queues[state.queue].retention_ms
+        if (own_ms := job.dead_retention_ms if state.status == Status.DEAD else job.retention_ms) >= 0:
+            kept_ms = max(own_ms, 60_000)
         return state.finished_at_ms + kept_ms <= job.wall_max_ms and state.keep_until_ms <= job.wall_max_ms
 
     def _check_caps(self, name: str, queue: ModelQueue) -> None:
@@ -297,6 +307,8 @@ class Simulation:
             options["window_s"] = choose((1.0, 60.0, 3_600.0))
         if chance() < 0.15:
             options["start_deadline_s"] = choose((0.0, 1.0, 30.0))
+        if chance() < 0.3:
+            options[choose(("retention_s", "dead_retention_s"))] = choose(RETENTIONS_S)
         return options
 
     def _pick(self, wanted: Callable[[ModelJob], bool] = lambda _job: True) -> ModelJob | None:
@@ -356,7 +368,8 @@ class Simulation:
             )
         )
         if job is not None:
-            changeable = job.expected() is Status.SCHEDULED and job.state.attempt == job.state.attempt_base
+            has_started = job.state.status != Status.SCHEDULED or (job.state.outcome == Outcome.RELEASED and job.was_released)
+            changeable = job.expected() is Status.SCHEDULED or (job.expected() is Status.QUEUED and not has_started)
             refusals = () if changeable else ("job-not-scheduled",)
             await self._change(job, lambda job_id: self.node.update(job_id, **changes), refusals)
 
@@ -365,6 +378,13 @@ class Simulation:
         if job is not None:
             refusals = ("job-finished",) if job.expected() in FINAL else ()
             await self._change(job, self.node.cancel, refusals)
+
+    async def cancel_unstarted(self) -> None:
+        job = self._pick(lambda job: job.state.status not in FINAL)
+        if job is not None:
+            has_started, before = bool(job.state.attempt or job.was_released), job.state
+            await self._change(job, self.node.cancel_unstarted, ("job-started",) if has_started else ())
+            assert job.state is before if has_started else job.state.status == Status.CANCELLED, job.state
 
     async def run_now(self) -> None:
         job = self._pick(lambda job: job.state.status not in FINAL)
@@ -519,7 +539,7 @@ class Simulation:
             calls.append(self.node.complete(claimed, self.rng.choice(("succeeded", "retryable_failure", "fatal_failure"))))
         waiting = [job.state.job_id for job in self.jobs.values() if not job.gone and job.state.status not in FINAL]
         for job_id in self.rng.sample(waiting, min(len(waiting), self.rng.randrange(5))):
-            change = self.rng.choice((self.node.cancel, self.node.run_now, self._postpone))
+            change = self.rng.choice((self.node.cancel, self.node.cancel_unstarted, self.node.run_now, self._postpone, self._reprioritise))
             calls.append(change(job_id))
         self.rng.shuffle(calls)
         return calls
@@ -529,6 +549,9 @@ class Simulation:
 
     def _postpone(self, job_id: bytes) -> Coroutine[Any, Any, JobState]:
         return self.node.update(job_id, delay_s=30.0)
+
+    def _reprioritise(self, job_id: bytes) -> Coroutine[Any, Any, JobState]:
+        return self.node.update(job_id, priority=self.rng.choice(PRIORITIES))
 
     async def burst(self) -> None:
         """Calls that share a turn. Only what they were answered is known of their order."""
@@ -563,7 +586,7 @@ class Simulation:
                 states.append(result)
             elif isinstance(result, BaseException):
                 assert isinstance(result, WheelschedError), repr(result)
-                assert result.code in ("stale-lease", "job-not-scheduled", "job-finished"), repr(result)
+                assert result.code in ("stale-lease", "job-not-scheduled", "job-started", "job-finished"), repr(result)
         for state in sorted(states, key=lambda state: state.version):
             if state.job_id not in self.jobs:
                 self.learn(state)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import IO, Any, Final, get_args
 
@@ -22,7 +23,8 @@ from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_op
 from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
-from wheelsched.core.errors import Forbidden
+from wheelsched.core.error_line import error_line
+from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, ParentWhenName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
@@ -218,18 +220,24 @@ def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
 @remote_options
 @in_any_tenant
 def why(session: CommandContext, job_id: str) -> None:
-    """Explain why a job is not running.
+    """Explain why a job is not running, or why it has failed.
 
     \b
     Example:
       wheelsched jobs why job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.call_json(session.client.jobs.waiting, full_id(session, job_id))
+    job_id = full_id(session, job_id)
+    answer = session.remote.call_json(session.client.jobs.waiting, job_id)
+    if answer["status"] in ("DEAD", "CANCELLED", "SKIPPED"):
+        with suppress(NotFound):  # it may have been deleted since
+            answer["last_error"] = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False).get("last_error")
     session.output.result(answer)
     ahead = answer["ahead"] and f", behind {answer['ahead']:,}{' or more' * (answer['ahead'] >= 1_000)}"
     session.output.say(f"{answer['status']} since {answer['since']}{ahead or ''}")
     if answer["reasons"]:
         session.output.table(("REASON", "DETAIL"), [(reason["code"], reason["detail"]) for reason in answer["reasons"]])
+    if answer.get("last_error"):
+        session.output.say(f"cause: {error_line(json.dumps(answer['last_error']).encode())}")
 
 
 @jobs.command("list")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from typing import IO, Any, Final, get_args
@@ -12,7 +13,7 @@ import click
 
 from wheelsched.cli.batch_requests import each, once
 from wheelsched.cli.callback_options import UNSETTABLE_TARGET_FIELDS, callback_options, merge_target
-from wheelsched.cli.errors import OK, USAGE, CommandFailed
+from wheelsched.cli.errors import OK, USAGE, CommandFailed, failure_of
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
@@ -20,6 +21,7 @@ from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, gi
 from wheelsched.cli.output import Output
 from wheelsched.cli.schedule_export import print_export
 from wheelsched.cli.schedule_files import put_from_file
+from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
@@ -246,10 +248,11 @@ def _report(session: CommandContext, store: Callable[[], dict[str, Any]]) -> Non
     Scripts read the warnings as `note:` lines on stdout.
     """
     output = session.output
+    with _remedies_as_options():
+        schedule = store()
     if output.as_json:
-        output.document(store())
+        output.document(schedule)
         return
-    schedule = store()
     zone = f" {schedule['time_zone']}" if schedule.get("time_zone") else ""
     paused = ", paused" if schedule.get("paused") else ", in shadow mode" if schedule.get("shadow") else ""
     timing = schedule["words"].lower() if schedule.get("every_s") and schedule.get("words") else when(schedule)
@@ -257,7 +260,22 @@ def _report(session: CommandContext, store: Callable[[], dict[str, Any]]) -> Non
     if schedule.get("next_runs"):
         output.say(f"  next {_both(schedule, 0)}")
     for warning in schedule.get("warnings") or ():
-        output.say(f"  note: {warning}")
+        output.say(f"  note: {_as_options(warning)}")
+
+
+def _as_options(message: str) -> str:
+    """Return a message about a cron expression, with the API's fields in its remedy replaced by this command's options."""
+    return message.replace("use every_s", "use --every").replace("and anchor_at for", "and --anchor for")
+
+
+@contextmanager
+def _remedies_as_options() -> Iterator[None]:
+    try:
+        yield
+    except InvalidSchedule as error:
+        failure = failure_of(error)
+        assert failure is not None
+        raise CommandFailed(_as_options(failure.message), exit_code=failure.exit_code, code=failure.code) from None
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:
@@ -345,10 +363,11 @@ def preview(
     spec: dict[str, Any] = given_options(options) | ({"cron": expression} if expression is not None else {})
     if "cron" not in spec and "every_s" not in spec:
         raise click.UsageError('EXPR is missing: wheelsched schedules preview "0 9 * * *"')
-    if local:
-        found = preview_here(spec, name=name, after=after, count=count)
-    else:
-        found = session.remote.call_json(session.client.schedules.preview, name=name, after=after, count=count, **spec)
+    with _remedies_as_options():
+        if local:
+            found = preview_here(spec, name=name, after=after, count=count)
+        else:
+            found = session.remote.call_json(session.client.schedules.preview, name=name, after=after, count=count, **spec)
     if session.output.as_json:
         session.output.document(found)
         return
@@ -357,7 +376,7 @@ def preview(
     if not found["next_runs"]:
         session.output.say("no upcoming runs")
     for warning in found["warnings"]:
-        session.output.say(f"note: {warning}")
+        session.output.say(f"note: {_as_options(warning)}")
 
 
 def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None, count: int) -> dict[str, Any]:

@@ -450,8 +450,13 @@ class ApplyContext:
         )
         self._record(before, after, row)
 
-    def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
-        """Write the history row for a transition that does not end an attempt, such as an update or a cancellation."""
+    def record_event(
+        self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "", was_due_ms: int = 0
+    ) -> None:
+        """Write the history row for a transition that does not end an attempt, such as an update or a cancellation.
+
+        `was_due_ms` is when the job had become due, if the transition replaces that time.
+        """
         # An earlier command in this entry may already have reported the job as QUEUED, ahead of the `Fire` that makes it so.
         is_reported = any((before.job_id, before.version - 1, earlier) in self.records for earlier in _MAY_MAKE_DUE)
         row = AttemptRow(
@@ -461,6 +466,7 @@ class ApplyContext:
             int(self.status_after_fire(after)),
             before.attempt,
             int(Outcome.NONE),
+            lease_expires_at_ms=was_due_ms,
             error=error,
             actor=actor,
             detail=detail,

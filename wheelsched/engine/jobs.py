@@ -28,6 +28,7 @@ from wheelsched.engine.fan_out_moves import child_revived, fail_for_children
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
+from wheelsched.engine.transaction import Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     Cancel,
@@ -60,6 +61,7 @@ from wheelsched.model.rows import (
     encode_spec,
     is_final,
     split_job,
+    status_of,
     with_retry,
 )
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
@@ -206,11 +208,12 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     spec_bytes = encode_spec(new_spec)
     stored_bytes = len(spec_bytes) + len(new_payload) + log_bytes
     after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.dedup_id, stored_bytes=stored_bytes)
-    if seen is Status.QUEUED and before.job_key and after.fire_at_ms != before.fire_at_ms:
+    was_due_ms = before.fire_at_ms if seen is Status.QUEUED and after.fire_at_ms != before.fire_at_ms else 0
+    if was_due_ms and before.job_key:
         _give_up_key(context, before)
     context.drop_job(before)
     context.put_job(after, spec_bytes, new_payload)
-    context.record_event("update", before, after, actor=command.actor)
+    context.record_event("update", before, after, actor=command.actor, was_due_ms=was_due_ms)
     context.change("update", before, after)
     return Reply(state=flows.begin_if_due(context, after), content=(spec_bytes, new_payload))
 
@@ -444,7 +447,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         return Reply(state=before, replayed=True)
     if before.status != DEAD:
         return finished(before, "redriven")
-    if context.group_state.format >= 8 and (refusal := refuse_cancelled_work(context, before)) is not None:
+    if context.group_state.format >= 8 and (refusal := refuse_cancelled_work(context.txn, before)) is not None:
         return refusal
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
@@ -466,20 +469,20 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
-def refuse_cancelled_work(context: ApplyContext, job: JobState) -> Reply | None:
+def refuse_cancelled_work(txn: Transaction, job: JobState) -> Reply | None:
     """Return a rejection if redriving this job would continue a flow or a fan-out that has been cancelled, or None."""
     if job.run is None:
         return None
     name, member, copy = format_job_id(job.job_id), job, "to run it by itself, copy it"
     if job.run.flow_run:
-        flow, flow_name = context.find(job.run.flow_run, job.tenant), format_job_id(job.run.flow_run)
+        flow, flow_name = txn.state(job.run.flow_run), format_job_id(job.run.flow_run)
         # A flow with a dead task is deleted before that task only if it was cancelled, or discarded in an earlier format.
-        if flow is None or not is_flow(flow) or flow.created_at_ms > job.created_at_ms:
+        if flow is None or flow.status == DISCARDED or not is_flow(flow) or flow.created_at_ms > job.created_at_ms:
             return Reply("job-finished", f"{name} is a task of {flow_name}, which has been deleted; {copy}", job)
-        if flow.status == CANCELLED or context.visible_status(flow) == CANCEL_REQUESTED:
+        if status_of(flow, 0) in (CANCELLED, CANCEL_REQUESTED):
             return Reply("job-finished", f"{name} is a task of {flow_name}, which was cancelled; to continue that flow, clear it", job)
         member = flow
-    if is_cancelled(context.txn, member):
+    if is_cancelled(txn, member):
         return Reply("job-finished", f"{name} belongs to a parent that was cancelled; {copy}", job)
     return None
 

@@ -194,7 +194,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcome: int = Outcome.NONE
     worker: str = ""
     started_at_ms: int = 0
-    lease_expires_at_ms: int = 0
+    lease_expires_at_ms: int = 0  # in an update that moved a QUEUED job, its earlier `fire_at_ms`; since format 8
     fencing: int = 0
     error: bytes = b""  # JSON
     actor: str = ""

@@ -33,6 +33,7 @@ class SelectionSummary(msgspec.Struct, array_like=True):
     linked: int = 0  # the children and tasks that go with the selected jobs, without being selected themselves
     is_linked_exact: bool = True
     visited: int = 0  # how many children and tasks one leader has examined
+    cancelled_work: int = 0  # the selected jobs that a redrive would reject, because their flow or parent was cancelled; not in `count`
 
     def add_job(self, record: JobRecord) -> None:
         task, run = task_of(record.spec), record.state.run
@@ -49,6 +50,7 @@ class SelectionSummary(msgspec.Struct, array_like=True):
         self.count += other.count
         self.is_exact &= other.is_exact
         self.linked += other.linked
+        self.cancelled_work += other.cancelled_work
         self.is_linked_exact &= other.is_linked_exact
         for status, count in other.by_status.items():
             self.by_status[status] = self.by_status.get(status, 0) + count

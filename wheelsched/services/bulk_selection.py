@@ -19,6 +19,8 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.core.schemas.enums import BulkVerb
+from wheelsched.engine import JobCache, Transaction
+from wheelsched.engine.jobs import refuse_cancelled_work
 from wheelsched.model.commands import TRAITS, ChangeSelected
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import is_flow
@@ -85,6 +87,7 @@ class BulkJobSelector:
     """Finds and counts the jobs that a bulk change, such as cancelling every job that matches a filter, applies to in all groups."""
 
     def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, timetable: OccurrenceCalculator, leaders: LeaderRouter) -> None:
+        self._store = store
         self._replicas = replicas
         self._jobs = jobs
         self._leaders = leaders
@@ -272,9 +275,7 @@ class BulkJobSelector:
         summary, scanned, is_selected = SelectionSummary(), 0, partial(self._is_selected, wanted, mark)
         async for record in self._jobs.each(wanted, [group], SortKeyRange.of(wanted, cursor)):
             if record is not None and self._bound.covers(mark, record, wanted):
-                summary.add_job(record)
-                if verb is not None and record.state.run is not None:
-                    await self._count_linked(summary, verb, record.state, is_selected)
+                await self._count(summary, verb, record, is_selected)
             scanned += 1
             if summary.count > most or scanned > _SCANNED_MAX:
                 summary.is_exact = False
@@ -287,10 +288,20 @@ class BulkJobSelector:
         summary, wanted, named = SelectionSummary(), JobFilter(tenant, is_basic=True), frozenset(job_ids)
         async for state in self._states_here(tenant, groups, job_ids):
             if (record := self._jobs.matching(wanted, place_of(state), None)) is not None:
-                summary.add_job(record)
-                if verb is not None and state.run is not None:
-                    await self._count_linked(summary, verb, state, lambda job: job.job_id in named)
+                await self._count(summary, verb, record, lambda job: job.job_id in named)
         return summary
+
+    async def _count(self, summary: SelectionSummary, verb: BulkVerb | None, record: JobRecord, is_selected: _IsSelected) -> None:
+        """Add a selected job to `summary`, with the jobs that go with it. One that a redrive is certain to reject is counted apart."""
+        job = record.state
+        if verb == "redrive" and job.run is not None:
+            rows = Transaction(group_of(job.job_id, self._group_count), self._store, None, JobCache())  # it is only read
+            if refuse_cancelled_work(rows, job) is not None:
+                summary.cancelled_work += 1
+                return
+        summary.add_job(record)
+        if verb is not None and job.run is not None:
+            await self._count_linked(summary, verb, job, is_selected)
 
     async def _count_linked(self, summary: SelectionSummary, verb: BulkVerb, job: JobState, is_selected: _IsSelected) -> None:
         """Count the jobs that go with `job` without being selected. One that is selected counts those below it by itself."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -148,18 +149,24 @@ class _StatusHistoryBuilder:
         `index` is the position of the next stored row, which starts from that status.
         """
         if status is Status.QUEUED or (status in LEASED and self._seen not in LEASED):
-            self._fire()
+            self._fire(index)
         if status in LEASED and self._seen not in LEASED:
             self._claim(index)
 
-    def _fire(self) -> None:
+    def _fire(self, index: int) -> None:
         if self._seen in (Status.SCHEDULED, Status.RETRYING):
             cause = "fire" if self._seen is Status.SCHEDULED else "timer"
             state = self._record.state
             # With `replace_payload` or `requested_at`, a job's `fire_at` may be earlier than the job itself.
             may_be_backdated = state.job_key or state.start_deadline_ms >= 0
-            at_ms = max(self._due_ms, state.created_at_ms) if may_be_backdated else self._due_ms
+            due_ms = (self._seen is Status.SCHEDULED and self._replaced_due_ms(index)) or self._due_ms
+            at_ms = max(due_ms, state.created_at_ms) if may_be_backdated else due_ms
             self._move(at_ms, self._seen, Status.QUEUED, actor=SCHEDULER, detail=cause, counts=False)
+
+    def _replaced_due_ms(self, index: int) -> int:
+        """Return when the job became due before the row at `index`, if an update has moved it since. Otherwise return 0."""
+        rows = takewhile(lambda row: row.cause != "redrive", self._rows[index:])
+        return next((row.lease_expires_at_ms for row in rows if row.cause == "update" and row.lease_expires_at_ms), 0)
 
     def _claim(self, index: int) -> None:
         state = self._record.state
@@ -178,7 +185,7 @@ class _StatusHistoryBuilder:
         state, now = self._record.state, self._record.status
         if now is Status.QUEUED:
             self._due_ms = state.next_attempt_at_ms or state.fire_at_ms
-            self._fire()
+            self._fire(len(self._rows))
         elif now in LEASED or now is Status.SUCCEEDED:
             self._lead_to(Status.RUNNING, len(self._rows))
             if now is Status.SUCCEEDED:

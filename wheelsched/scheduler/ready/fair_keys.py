@@ -175,6 +175,8 @@ class FairReadyQueue:
         self._keyless.push_batch(records)
         if self._keyless:
             self._turns[_NO_KEY] = self._keyless
+        else:
+            self._settle_keyless()  # a spill leaves nothing if the records are all of one job, which was changed that often
 
     def remove(self, state: JobState) -> None:
         """Drop the record of a job that is no longer QUEUED, so that it does not use up a turn of its key."""

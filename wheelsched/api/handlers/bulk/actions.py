@@ -15,7 +15,7 @@ from wheelsched.api.codec.selection.bulk_cursors import IdPosition, Ledger
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.bulk.changes import CANCEL, DISCARD, DISCARD_FINISHED, REDRIVE, RUN, BulkAction, JobChanger, Spread, new_ledger
 from wheelsched.api.handlers.bulk.pages import FilterPages, IdPages
-from wheelsched.core.errors import Forbidden, InvalidRequest, Unavailable
+from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, Unavailable
 from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given, ms_of
@@ -136,16 +136,18 @@ async def _dry_run(
     gets_preview = wants_preview and bool(request.caller.scopes & Scope.READ)
     result = BulkResult(matched=0, is_exact=True, changed=0, refused={}, next_cursor=None)
     result.start_cursor = bulk_cursors.encode(pages.codec, ledger, position) or UNSET
+    reads_links = gets_preview or action.verb == "redrive"  # a task's flow decides whether it can be redriven
     if isinstance(pages, FilterPages):
-        summary = await pages.summarise(position, with_linked=gets_preview)
+        summary = await pages.summarise(position, with_linked=reads_links)
     else:
         jobs = await pages.selected(position.left)
         await changer.allowed(jobs)
         result.refused, result.sort_keys = dict(changer.refused + Counter(position.refused)), pages.sort_keys or UNSET
         summary = SelectionSummary(len(jobs))
-        if gets_preview:
+        if reads_links:
             summary = await node.selections.summarise_ids(action.verb, request.tenant, [job.job_id for job in jobs])
     result.matched, result.is_exact = summary.count, summary.is_exact
+    result.refused = dict(Counter(result.refused) + Counter({JobFinished.code: summary.cancelled_work}))
     if gets_preview:
         result.preview = _preview(node, request, summary)
     return result
