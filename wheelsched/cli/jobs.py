@@ -236,8 +236,10 @@ def why(session: CommandContext, job_id: str) -> None:
     session.output.say(f"{answer['status']} since {answer['since']}{ahead or ''}")
     if answer["reasons"]:
         session.output.table(("REASON", "DETAIL"), [(reason["code"], reason["detail"]) for reason in answer["reasons"]])
-    if answer.get("last_error"):
-        session.output.say(f"cause: {error_line(json.dumps(answer['last_error']).encode())}")
+    if error := answer.get("last_error"):
+        if isinstance(error, dict):
+            error = {"type": error.get("code")} | error  # the node's own errors have only a code
+        session.output.say(f"cause: {error_line(json.dumps(error).encode())}")
 
 
 @jobs.command("list")

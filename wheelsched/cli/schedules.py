@@ -265,7 +265,7 @@ def _report(session: CommandContext, store: Callable[[], dict[str, Any]]) -> Non
 
 def _as_options(message: str) -> str:
     """Return a message about a cron expression, with the API's fields in its remedy replaced by this command's options."""
-    return message.replace("use every_s", "use --every").replace("and anchor_at for", "and --anchor for")
+    return message.replace("every_s", "--every").replace("anchor_at", "--anchor")
 
 
 @contextmanager

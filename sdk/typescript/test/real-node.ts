@@ -34,6 +34,19 @@ test("a job is created, changed, listed and cancelled", async () => {
   await assert.rejects(client.jobs.get(job), sdk.NotFoundError);
 });
 
+test("a due job is changed, or cancelled on a condition, only until it starts", async () => {
+  const create = () => client.jobs.create("due", null, { retentionS: 0 });
+  const [waiting, started] = [await create(), await create()];
+  const changed = await client.jobs.update(started, { priority: "critical", deadRetentionS: 60 });
+  assert.deepEqual([changed.status, changed.retentionS, changed.deadRetentionS], ["QUEUED", 0, 60]);
+  await assert.rejects(client.jobs.cancel(waiting, { ifNotStartd: true } as object), sdk.InvalidRequestError);
+  assert.equal((await client.jobs.cancel(waiting, { ifNotStarted: true })).status, "CANCELLED");
+  await client.request("POST", "/v1/queues/due:claim", { body: { waitS: 20, leaseS: 3600 } });
+  await assert.rejects(client.jobs.cancel(started, { ifNotStarted: true }), sdk.JobStartedError);
+  await assert.rejects(client.jobs.update(started, { priority: "bulk" }), sdk.JobNotScheduledError);
+  assert.equal((await client.jobs.get(started)).status, "RUNNING");
+});
+
 test("jobs are found by their payload, and no filter is dropped", async () => {
   const job = await client.jobs.create("searched", { to: "Zoë & 4711" });
   await client.jobs.create("searched", { to: "Zoë & 47110" });

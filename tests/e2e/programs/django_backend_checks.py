@@ -364,6 +364,7 @@ class Checks(SimpleTestCase):
             ({"retry": {"delays_s": [5], "factor": 2}}, "cannot be combined"),
             ({"timeout_s": "5"}, "timeout_s"),
             ({"timeout_s": -1}, "timeout_s"),
+            ({"dead_retention_s": -1}, "dead_retention_s"),
         ):
             (warning,) = self.warnings_of(default=OURS | {"OPTIONS": options})
             self.assertRegex(warning, f"W006.*{problem}")
@@ -371,7 +372,7 @@ class Checks(SimpleTestCase):
     def test_valid_options_pass(self):
         listed = {"delays_s": (5, timedelta(minutes=1))}
         for retry in ({"max_attempts": 3, "initial_backoff_s": timedelta(seconds=1)}, RetryPolicy(max_attempts=3), listed, None):
-            options = {"retry": retry, "timeout_s": timedelta(minutes=1), "processes": True, "outbox": True}
+            options = {"retry": retry, "timeout_s": timedelta(minutes=1), "retention_s": 0, "processes": True, "outbox": True}
             self.assertEqual(self.warnings_of(default=OURS | {"QUEUES": ["default"], "OPTIONS": options}), [])
 
     def test_the_backend_reports_for_itself_if_our_application_is_not_installed(self):

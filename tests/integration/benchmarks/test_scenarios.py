@@ -114,6 +114,9 @@ RUNS = [
     Run("memory release --jobs 100 --seconds 2", measured("used after the burst", "lateness, max"), soak=True),
     Run("memory waiting --jobs 10000 --kind fair --kind flow", measured("flow"), soak=True),
     Run("commands --runs 200", measured("rate of exec", "rate of a subprocess.run loop") | {"runs that did not succeed": 0}),
+    Run(
+        "job_changes --jobs 200 --rounds 1", measured("Python, large: change a due job", "command, small: cancel if not started"), soak=True
+    ),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
         "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",

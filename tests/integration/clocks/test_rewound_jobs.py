@@ -201,3 +201,15 @@ async def test_the_feed_keeps_its_cursors_and_finds_and_expires_events_by_the_tr
             await asyncio.sleep(1.2)
         await asyncio.sleep(1)
         assert (await read(f"from={format_instant(0)}"))[0] == []
+
+
+async def test_a_jobs_own_retention_counts_from_its_corrected_end():
+    async with open_site() as site:
+        await site.set_clocks(YEAR_MS)
+        job_id = await site.create(retention_s=600)
+        await site.call("DELETE", f"/v1/jobs/{job_id}")
+        await site.correct_clocks()
+        await asyncio.sleep(500)
+        assert (await site.job(job_id))["status"] == "CANCELLED"
+        await asyncio.sleep(200)
+        assert (await site.call("GET", "/v1/jobs"))["jobs"] == []

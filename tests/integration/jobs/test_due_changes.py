@@ -6,10 +6,14 @@ import random
 import pytest
 
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
+from tests.harness.cluster import open_test_cluster
 from tests.harness.node import make_settings, open_test_node
+from wheelsched.api import Api
 from wheelsched.api.handlers.bulk.changes import JobChanger
+from wheelsched.client import AsyncClient
 from wheelsched.core.errors import JobNotScheduled, JobStarted, Unavailable, WheelschedError
 from wheelsched.core.ids import parse_job_id
+from wheelsched.testing.direct import DirectTransport
 
 PRIORITIES = ("critical", "default", "bulk")
 
@@ -247,3 +251,27 @@ async def test_changes_race_with_claims(kind, seed):
                 await check(node)
         await races.drain(lambda: node.advance(s=3))
         await check(node)
+
+
+class ClusterMember:
+    """Lets a client call one node of a test cluster."""
+
+    def __init__(self, node):
+        self.api = Api(node)
+
+    async def while_running(self, call):
+        return await call
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 6))])
+async def test_changes_race_with_claims_on_three_nodes(seed):
+    async with open_test_cluster(seed=seed, latency_ms=2) as cluster:
+        await cluster.wait_for_format()
+        clients = [AsyncClient(transport=DirectTransport(ClusterMember(cluster.face(node_id)))) for node_id in cluster.nodes]
+        races = Races(seed, clients, list(QUEUES.values())[(seed + 3) % len(QUEUES)])
+        await races.begin()
+        for _ in range(12):
+            await races.race()
+        await races.drain(lambda: asyncio.sleep(1))

@@ -171,3 +171,17 @@ async def test_format_7_cannot_store_a_retention():
         ):
             with pytest.raises(Unavailable, match="format 8"):
                 await node.client.request(method, path, body)
+
+
+@pytest.mark.slow
+async def test_a_worker_gives_its_functions_retention_to_a_job_that_has_all_other_options():
+    async with open_test_node(serve=True) as node:
+        app = App(node.url)
+        app.task("q", retention_s=0)(lambda job: None)
+        job = await node.client.jobs.create("q", timeout_s=3_600, retry={"max_attempts": 9})
+        worker = asyncio.create_task(app.serve())
+        try:
+            assert (await node.client.jobs.wait(job)).retention_s == 0
+        finally:
+            worker.cancel()
+            await asyncio.gather(worker, return_exceptions=True)

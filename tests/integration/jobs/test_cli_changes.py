@@ -1,0 +1,81 @@
+"""The command line changes due jobs, sets retentions, and says why a job failed or an action would be rejected."""
+
+import asyncio
+import json
+
+import pytest
+
+from tests.harness.node import open_test_node
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def node():
+    async with open_test_node(serve=True) as node:
+        yield node
+
+
+@pytest.fixture
+def command(node, call):
+    async def command(*arguments):
+        code, out, error = await asyncio.to_thread(call, *arguments, "--url", node.url)
+        return code, out + error
+
+    return command
+
+
+async def test_a_due_job_is_changed_and_cancelled_only_until_it_starts(node, command):
+    first, second = [(await node.client.jobs.create("q")).job_id for _ in range(2)]
+    assert (await command("jobs", "set", second, "--priority", "critical", "--retention", "0", "--dead-retention", "1h"))[0] == 0
+    (claimed,) = await node.client.claim("q")
+    assert (claimed.job_id, claimed.retention_s, claimed.dead_retention_s) == (second, 0, 3_600)
+    code, output = await command("jobs", "cancel", second, first, "--if-not-started")
+    assert code != 0 and "has already started" in output
+    assert [(await node.client.jobs.get(job_id)).status for job_id in (first, second)] == ["CANCELLED", "RUNNING"]
+    code, output = await command("jobs", "cancel", "--queue", "q", "--yes", "--if-not-started")
+    assert code == 2 and "takes job ids" in output
+
+
+async def test_a_schedules_retention_is_set_and_unset(node, command):
+    await command("schedules", "put", "tick", "--queue", "q", "--every", "1h", "--retention", "5m", "--dead-retention", "1d")
+    await command("schedules", "set", "tick", "--unset", "dead_retention_s")
+    schedule = await node.client.schedules.get("tick")
+    assert (schedule.retention_s, schedule.dead_retention_s) == (300, None)
+
+
+async def test_a_copy_keeps_the_retention(node, command):
+    job = await node.client.jobs.create("q", retention_s=0)
+    await node.client.jobs.cancel(job.job_id)
+    assert (await command("jobs", "copy", job.job_id))[0] == 0
+    assert (await node.client.claim("q"))[0].retention_s == 0
+
+
+async def test_why_shows_the_cause_of_a_dead_or_cancelled_job(node, command):
+    jobs = node.client.jobs
+    replaced, _ = [await jobs.create("q", job_key="k", on_conflict="replace") for _ in range(2)]
+    parent = await jobs.create("parents", wait_for_children=True)
+    await jobs.cancel((await jobs.create("children", parent=parent.job_id)).job_id)
+    await jobs.close(parent.job_id)
+    await node.advance(s=1)
+    assert "cause: replaced: replaced by job_" in (await command("jobs", "why", replaced.job_id))[1]
+    assert "cause: children_failed" in (await command("jobs", "why", parent.job_id))[1]
+
+
+async def test_a_redrives_dry_run_does_not_count_the_task_of_a_cancelled_flow(node, command):
+    client = node.client
+    cancelled, _ = [await client.jobs.create("flows", tasks={"q": {}}) for _ in range(2)]
+    tasks = await client.claim("q", jobs_max=2)
+    for task in tasks:
+        await client.complete(task.lease_token, "fatal_failure")
+    await client.jobs.cancel(cancelled.job_id)
+    by_id = await client.jobs.change_many("redrive", job_ids=[task.job_id for task in tasks], dry_run=True)
+    counted, done = [json.loads((await command("jobs", "redrive", "--queue", "q", last, "--json"))[1]) for last in ("--dry-run", "--yes")]
+    assert (by_id.matched, counted["matched"], done["changed"]) == (1, 1, 1)
+    assert by_id.refused == counted["refused"] == done["refused"] == {"job-finished": 1}
+
+
+async def test_the_remedy_for_a_long_step_names_the_option(command):
+    for arguments in (("put", "s", "--queue", "q", "--cron", "*/90 * * * *"), ("preview", "*/90 * * * *"), ("preview", "@every 5m")):
+        _, output = await command("schedules", *arguments)
+        assert "use --every" in output and "every_s" not in output
