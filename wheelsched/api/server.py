@@ -169,6 +169,10 @@ class HttpServer:
         self.host, self.port = self._listeners[-1].sockets[0].getsockname()
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
+    async def listen_on(self, sock: socket.socket) -> None:
+        """Also serve on a Unix socket that is already bound."""
+        self._listeners.append(await self._loop.create_unix_server(lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG))
+
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)  # left behind by a process that was killed
@@ -178,7 +182,7 @@ class HttpServer:
             sock.bind(path)
         finally:
             os.umask(before)
-        self._listeners.append(await self._loop.create_unix_server(lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG))
+        await self.listen_on(sock)
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
     def statistics(self) -> HttpServerCounters:

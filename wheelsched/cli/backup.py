@@ -14,7 +14,9 @@ import click
 from wheelsched.cli.backup_request import BackupThread, backups_to
 from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, suggesting_without_blobs, verify_timelines
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
-from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
+from wheelsched.client.node_socket import is_listening
+from wheelsched.cli.node_client import NodeConnection, choose_url
+from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options, url_options
 from wheelsched.cli.output import Output, advancer, format_size
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
@@ -38,9 +40,9 @@ _POLL_S: Final = 0.2
     "data_dirs",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     multiple=True,
-    help="Read this data directory of a stopped node instead of asking a running one. May be repeated.",
+    help="Read this data directory of a stopped node instead of asking a running one. May be repeated. If a worker's node is running there, ask that.",
 )
-@remote_options
+@url_options
 def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> int:
     """Back up a running node or cluster, or the data of stopped nodes.
 
@@ -53,7 +55,9 @@ def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> i
       wheelsched backup s3://my-bucket/backups/2026-11-05
       wheelsched backup /var/backups/wheelsched/survivor --data-dir /var/lib/wheelsched/data
     """
-    if data_dirs:
+    if len(data_dirs) == 1 and is_listening(str(data_dirs[0].absolute())):
+        session = CommandContext(NodeConnection(choose_url(None, data_dirs[0])), session.output)
+    elif data_dirs:
         return _back_up_stopped(session.output, data_dirs, path)
     # Resolve a relative path against the user's working directory, because the node's may differ.
     path = path if "://" in path else str(Path(path).absolute())

@@ -9,11 +9,10 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.node_client import NodeConnection, choose_url
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.client.access import AccessOptions
-from wheelsched.core.urls import DEFAULT_URL
 
 # How long completion waits for the node. It is short, because the user is waiting at the prompt.
 PATIENCE_S: Final = 0.3
@@ -74,7 +73,7 @@ class _Name(click.types.StringParamType):
     def _ask(self, options: dict[str, Any], prefix: str) -> list[str]:
         with suppress(Exception):  # an error message would appear in the middle of the user's command line
             access: Any = {name: options[name] for name in AccessOptions.__annotations__ if options.get(name)}
-            page = NodeConnection(options.get("url") or DEFAULT_URL, access, retries=0).get(
+            page = NodeConnection(choose_url(options.get("url"), options.get("data_dir")), access, retries=0).get(
                 f"/v1/{self._listing}", {"prefix": prefix or None}
             )
             return [item["name"] for item in page[self._listing]]

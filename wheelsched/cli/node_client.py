@@ -19,7 +19,7 @@ from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.client.bulk import in_key_order
 from wheelsched.client.calls import Calls, item_error
-from wheelsched.client.transport import Headers, Request
+from wheelsched.client.transport import Headers, Request, urls_of
 from wheelsched.core import exact_json
 from wheelsched.core.errors import Forbidden, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
@@ -63,7 +63,9 @@ class _Transport(BlockingTransport):
             if self.sent_count or self._refusals < len(self._addresses):
                 raise
             self._refusals = 0  # A later call tries every node again.
-            remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
+            if address.data_dir is not None:
+                raise CommandFailed(error.detail, exit_code=UNREACHABLE, code="unreachable") from error
+            remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL, or give a worker's --data-dir"
             ca_option = "--ca-file or WHEELSCHED_CA_FILE"
             if self._is_source:
                 remedy, ca_option = "check --source-url", "--source-ca-file"
@@ -81,6 +83,14 @@ class _Transport(BlockingTransport):
         if status < 300:
             self.answer = content
         return status, headers, content
+
+
+def choose_url(url: str | None, data_dir: str | os.PathLike[str] | None) -> str:
+    """Return the address that `--url`, `--data-dir` or their environment variables give."""
+    try:
+        return ",".join(urls_of(url, data_dir))
+    except ValueError as error:
+        raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None
 
 
 class _JobFacts(TypedDict, total=False):

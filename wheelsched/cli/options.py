@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import click
 
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.node_client import NodeConnection, choose_url
 from wheelsched.cli.output import Output, printable
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
@@ -160,14 +160,20 @@ def access_options(command: F) -> F:
 
 
 def remote_options(command: F) -> F:
+    """Add `--data-dir` and the options of `url_options`."""
+    text = "The data directory of a worker that brings its own node, instead of --url.  [env var: WHEELSCHED_DATA_DIR]"
+    return click.option("--data-dir", metavar="DIR", help=text)(url_options(command))
+
+
+def url_options(command: F) -> F:
     """Add `--url`, `--json` and the options of `access_options`. The command receives a `CommandContext` as `session`."""
 
-    @click.option("--url", envvar="WHEELSCHED_URL", default=DEFAULT_URL, show_default=True, show_envvar=True, help="The node's URL.")
+    @click.option("--url", help=f"The node's URL.  [env var: WHEELSCHED_URL; default: {DEFAULT_URL}]")
     @access_options
     @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
     @functools.wraps(command)
-    def wrapped(*args: Any, url: str, access: AccessOptions, as_json: bool, **options: Any) -> Any:
-        return command(*args, session=CommandContext(NodeConnection(url, access), Output(as_json)), **options)
+    def wrapped(*args: Any, url: str | None, access: AccessOptions, as_json: bool, data_dir: str | None = None, **options: Any) -> Any:
+        return command(*args, session=CommandContext(NodeConnection(choose_url(url, data_dir), access), Output(as_json)), **options)
 
     return wrapped  # type: ignore[return-value]
 

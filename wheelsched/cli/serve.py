@@ -13,9 +13,11 @@ import gc
 import json
 import os
 import signal
+import socket
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -38,7 +40,7 @@ from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, o
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.allocator import reuse_large_buffers
-from wheelsched.runtime.cache_sizes import describe_caches, find_shortage, fit_caches, load_fitted_settings
+from wheelsched.runtime.cache_sizes import CacheSizes, describe_caches, find_shortage, fit_caches, load_fitted_settings
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.memory_limit import MIB, MemoryLimitReader
@@ -54,6 +56,14 @@ log = structlog.get_logger()
 DEV_GROUP_COUNT: Final = 8
 # After the drain (http.drain_s) the node has this long to apply, flush and close.
 _STOP_S: Final = 15.0
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerHooks:
+    """What differs in a worker's own node. `open_socket` gets the node's URL, and returns a bound Unix socket on which to serve too."""
+
+    caches: CacheSizes
+    open_socket: Callable[[str], socket.socket]
 
 
 @click.command()
@@ -168,6 +178,7 @@ def run_node(
     without: tuple[str, ...] = (),
     if_removed: int = OK,
     is_dev: bool = False,
+    for_worker: WorkerHooks | None = None,
 ) -> int:
     """Run a node until a signal stops it, and return the exit code.
 
@@ -177,12 +188,12 @@ def run_node(
     allow_open_files()
     reuse_large_buffers()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
-    if settings.cluster.processes == 1:  # otherwise the parent process has done so
+    if settings.cluster.processes == 1 and for_worker is None:  # otherwise the parent process has done so, or the sizes are fixed
         _log_cache_sizes(settings)
     if not trusts_any_authority():
         log.warning("no_trusted_authorities", remedy=NO_AUTHORITY_REMEDY)
     tracing.start_export("wheelsched")
-    return run_loop(lambda: _serve(settings, load, output, without, if_removed, is_dev))
+    return run_loop(lambda: _serve(settings, load, output, without, if_removed, is_dev, for_worker))
 
 
 def _log_cache_sizes(machine: Settings) -> None:
@@ -230,7 +241,7 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
 
 
 async def _serve(
-    settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int, is_dev: bool
+    settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int, is_dev: bool, for_worker: WorkerHooks | None
 ) -> int:
     stop, reload = _StopSignal(), ConfigReloadHandler(settings, load)
     stop.listen()
@@ -245,7 +256,7 @@ async def _serve(
         check_aiohttp(asyncio.get_running_loop())
     except UnsupportedAiohttp as error:
         raise CommandFailed(str(error)) from error
-    opening = asyncio.ensure_future(_open(settings, output, without, is_dev))
+    opening = asyncio.ensure_future(_open(settings, output, without, is_dev, for_worker))
     if await stop.wait_or(opening):
         # A cluster's first start waits for all of its nodes. Nothing has been served yet, so it is safe to cancel.
         opening.cancel()
@@ -264,7 +275,7 @@ async def _serve(
         running = tasks.create_task(_run(node), name="node")
         supervising = tasks.create_task(executors.run(), name="executors")
         try:
-            await _serve_until_stopped(node, running, executors, settings, output, stop, systemd)
+            await _serve_until_stopped(node, running, executors, settings, output, stop, systemd, for_worker)
             return if_removed if node.removed else OK
         finally:
             supervising.cancel()
@@ -288,7 +299,7 @@ async def _run(node: Node) -> None:
         ) from group
 
 
-async def _open(settings: Settings, output: Output, without: tuple[str, ...], is_dev: bool) -> Node:
+async def _open(settings: Settings, output: Output, without: tuple[str, ...], is_dev: bool, for_worker: WorkerHooks | None) -> Node:
     """Open the node and return it, ready to run."""
     from wheelsched.api.codec.job_history import archive_line
     from wheelsched.node import open_node
@@ -302,7 +313,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...], is
         names = ", ".join(node.id for node in settings.cluster.nodes)
         output.say(f"starting {own.id} of {settings.cluster.name} ({names}); peers reach it at {own.peer}")
         sys.stdout.flush()
-    caches = fit_caches(settings, MemoryLimitReader().read().size_bytes)
+    caches = for_worker.caches if for_worker else fit_caches(settings, MemoryLimitReader().read().size_bytes)
     try:
         return await open_node(settings, without=without, archive_line=archive_line, caches=caches)
     except StoreError as error:
@@ -320,6 +331,7 @@ async def _serve_until_stopped(
     output: Output,
     stop: _StopSignal,
     systemd: SystemdNotifier,
+    for_worker: WorkerHooks | None,
 ) -> None:
     from wheelsched import api
     from wheelsched.store.disk_space import BALLAST_NAME
@@ -331,6 +343,11 @@ async def _serve_until_stopped(
     except OSError as error:
         raise _cannot_listen(settings, own_port, error) from error
     try:
+        if for_worker is not None:
+            try:
+                await server.listen_on(await asyncio.to_thread(for_worker.open_socket, _url_of(settings, server.port)))
+            except OSError as error:
+                raise CommandFailed(f"cannot create a socket in {data_dir(settings)}: {error}; choose a directory on a local disk") from error
         _announce(settings, server.port, output)
         async with systemd.serving(node):
             asked = await stop.wait_or(running)
@@ -370,9 +387,13 @@ def _cannot_listen(settings: Settings, own_port: int | None, error: OSError) -> 
     return CommandFailed(f"cannot listen on {where}: {error.strerror or error}; set http.host and http.port to an address of this machine")
 
 
-def _announce(settings: Settings, port: int, output: Output) -> None:
+def _url_of(settings: Settings, port: int) -> str:
     host = f"[{settings.http.host}]" if ":" in settings.http.host else settings.http.host
-    url = f"{'https' if settings.http.tls.cert_file else 'http'}://{host}:{port}"
+    return f"{'https' if settings.http.tls.cert_file else 'http'}://{host}:{port}"
+
+
+def _announce(settings: Settings, port: int, output: Output) -> None:
+    url = _url_of(settings, port)
     kept = settings.store.kind == "rocksdb"
     directory = str(data_dir(settings)) if kept else None
     if output.as_json:

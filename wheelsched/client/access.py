@@ -76,10 +76,15 @@ class Access:
         if self._ca_file or self._cert_file:
             _ = self.tls  # files that cannot be used are told at once
 
+    def default_to_token_file(self, file: str) -> None:
+        """Use `file` unless there is a token already. It is read with the first request that finds it, so it need not exist yet."""
+        if not self.token:
+            self._token_file = file
+
     def headers(self) -> dict[str, str]:
         """What every call says of itself."""
         found: dict[str, str] = {}
-        if self.token:
+        if self.token or (self._token_file and self.renew("")):
             found["Authorization"] = MaskedText("Bearer " + self.token)
         if self._tenant:
             found["Wheelsched-Tenant"] = self._tenant

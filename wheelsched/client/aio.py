@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -220,6 +221,7 @@ class AsyncClient:
     Args:
         base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, which may hold several URLs separated by
             commas, or else `http://127.0.0.1:8080`.
+        data_dir: The data directory of a worker that brings its own node, instead of `base_url`. The default is `WHEELSCHED_DATA_DIR`.
         timeout_s: The timeout of each try. A claim's waiting time is added to it.
         enqueue_timeout_s: How long enqueueing a job may take in all, up to 600. Until then it waits for a node, as during a restart.
         retries: How many times to retry after a transient failure. The default is 4, except that enqueueing is retried until its timeout.
@@ -240,6 +242,7 @@ class AsyncClient:
         self,
         base_url: str | Sequence[str] | None = None,
         *,
+        data_dir: str | os.PathLike[str] | None = None,
         timeout_s: Seconds = 30.0,
         enqueue_timeout_s: Seconds = 30.0,
         retries: int | None = None,
@@ -258,7 +261,7 @@ class AsyncClient:
             from wheelsched.client.async_transport import PooledTransport
 
             transport = PooledTransport(
-                urls_of(base_url),
+                urls_of(base_url, data_dir),
                 timeout_s=seconds(timeout_s),
                 enqueue_timeout_s=checked_enqueue_timeout(enqueue_timeout_s),
                 retries=retries,

@@ -14,6 +14,7 @@ from aiohappyeyeballs import start_connection
 
 from wheelsched.client.async_connection import AsyncConnection
 from wheelsched.client.connection_pool import ConnectionPool, close_all
+from wheelsched.client.node_socket import connect_to_data_dir
 from wheelsched.client.transport import PROBE, QUIET_S, Exchanged, PoolExhausted, Request, Silent, is_silence, unanswered
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import NodeEndpoint
@@ -106,6 +107,9 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
 
     async def _connect(self, address: NodeEndpoint, request: Request, began_s: float) -> AsyncConnection:
         loop, writer = asyncio.get_running_loop(), self._writers[address.url]
+        if address.data_dir is not None:
+            _, connection = await loop.create_unix_connection(partial(AsyncConnection, loop), sock=connect_to_data_dir(address.data_dir, 0))
+            return connection
         tls, name = (self._access.tls, writer.host.rstrip(".")) if writer.is_tls else (None, None)
         async with asyncio.timeout_at(began_s + _CONNECT_SHARE * request.timeout_s):
             candidates = await _resolve(writer.host, writer.port)

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from wheelsched.client.connection_pool import WRITE_BYTES_MAX, Connection, ConnectionPool, close_all
+from wheelsched.client.node_socket import connect_to_data_dir
 from wheelsched.client.transport import PROBE, QUIET_S, TRY_S_MIN, Exchanged, Request, Silent, is_silence
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import NodeEndpoint
@@ -164,6 +165,8 @@ class BlockingTransport(ConnectionPool[_Connection, _Probe]):
         return [*self._idle.values(), *vars(self._idle_of_thread).values()]
 
     async def _connect(self, address: NodeEndpoint, request: Request, _is_silent: _Probe) -> _Connection:
+        if address.data_dir is not None:
+            return _Connection(connect_to_data_dir(address.data_dir, self._connect_s(request)))
         writer = self._writers[address.url]
         connected = socket.create_connection((writer.host, writer.port), self._connect_s(request))
         try:

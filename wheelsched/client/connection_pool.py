@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from wheelsched.client.http1 import RequestWriter, ResponseReader
 from wheelsched.client.transport import Exchanged, Request, Transport, Unreachable, reason_of, unanswered
+from wheelsched.core.data_dirs import describe_connect_error
 from wheelsched.core.urls import NodeEndpoint
 
 # A load balancer or firewall may drop a quiet connection without notice, and a request on it would wait for its whole timeout.
@@ -73,6 +74,8 @@ class ConnectionPool(Transport, Generic[C, L]):
             try:
                 connection = await self._connect(address, request, limit)
             except (OSError, UnicodeError) as error:  # An invalid host name raises UnicodeError.
+                if address.data_dir is not None:
+                    raise Unreachable(describe_connect_error(address.data_dir, error)) from error
                 raise Unreachable(f"cannot connect to {address.url}: {reason_of(error, self._connect_s(request))}") from error
         connection.is_claim, connection.idle_since_s, is_reusable = request.is_claim, math.inf, False
         self._busy.add(connection)

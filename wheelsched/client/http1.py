@@ -34,7 +34,7 @@ class RequestWriter:
     """Writes the heads of requests to one address."""
 
     def __init__(self, address: NodeEndpoint) -> None:
-        parts = urlsplit(address.url)
+        parts = urlsplit(address.url if address.data_dir is None else "http://localhost")
         self._authorization, self._prefix = address.authorization, parts.path
         self.is_tls = parts.scheme == "https"
         self.host = parts.hostname or ""

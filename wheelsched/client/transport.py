@@ -38,6 +38,7 @@ from wheelsched.client.enqueue_deadline import EnqueueDeadline, OutageState
 from wheelsched.client.open_claims import OpenClaims
 from wheelsched.client.places import Places
 from wheelsched.core import placed_keys
+from wheelsched.core.data_dirs import DATA_DIR_VARIABLE, TOKEN_FILE, url_of_data_dir
 from wheelsched.core.errors import (
     BY_CODE,
     Forbidden,
@@ -48,7 +49,7 @@ from wheelsched.core.errors import (
     Unavailable,
     WheelschedError,
 )
-from wheelsched.core.masking import drop_tracebacks, masked_url
+from wheelsched.core.masking import drop_tracebacks, hides_frames, masked_url
 from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_addresses, split_addresses
 
@@ -79,12 +80,22 @@ _SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
 
-def urls_of(given: str | Sequence[str] | None) -> list[str]:
-    """Return the URLs in a sequence or a comma-separated string. The default is `WHEELSCHED_URL`, or else the local node."""
-    if given is None:
-        given = os.environ.get(URL_VARIABLE) or DEFAULT_URL
+@hides_frames
+def urls_of(given: str | Sequence[str] | None, data_dir: str | os.PathLike[str] | None = None) -> list[str]:
+    """Return the URLs in a sequence or a comma-separated string, or the address of the node in `data_dir`.
+
+    The default is `WHEELSCHED_URL` or `WHEELSCHED_DATA_DIR`, or else the local node.
+    """
+    if given is None and data_dir is None:
+        given, data_dir = os.environ.get(URL_VARIABLE) or None, os.environ.get(DATA_DIR_VARIABLE) or None
+        if given and data_dir:
+            raise ValueError(f"{URL_VARIABLE} and {DATA_DIR_VARIABLE} are both set; unset one of them")
+    if data_dir is not None:
+        if given is not None:
+            raise ValueError("a URL and a data directory cannot be combined; give only one of them")
+        return [url_of_data_dir(data_dir)]
     urls = split_addresses(given) if isinstance(given, str) else given
-    return [masked_url(url) for url in urls]
+    return [DEFAULT_URL] if urls is None else [masked_url(url) for url in urls]
 
 
 class Unreachable(Unavailable):
@@ -193,6 +204,8 @@ class Transport(ABC):
     ) -> None:
         self._addresses = parse_addresses(base_urls)
         self._access = access or Access(environment={})
+        if (data_dir := self._addresses[0].data_dir) is not None:
+            self._access.default_to_token_file(os.path.join(data_dir, TOKEN_FILE))
         if self._access.is_token_given and (named := [address.url for address in self._addresses if address.authorization]):
             raise ValueError(f"the URL of {named[0]} includes credentials, and a token was also given; use only one of them")
         self.timeout_s = timeout_s

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
+from wheelsched.core.data_dirs import data_dir_of
 from wheelsched.core.masking import MaskedText
 
 # Where `wheelsched dev` listens.
@@ -21,11 +22,12 @@ URL_VARIABLE: Final = "WHEELSCHED_URL"
 class NodeEndpoint:
     """A node's base URL and the value of its `Authorization` header.
 
-    `url` has no trailing slash and no password, because it appears in errors and logs.
+    `url` has no trailing slash and no password, because it appears in errors and logs. `data_dir` is set for a worker's own node.
     """
 
     url: str
     authorization: str | None = None
+    data_dir: str | None = None
 
 
 def split_addresses(text: str) -> list[str]:
@@ -56,6 +58,8 @@ def parse_addresses(urls: Sequence[str]) -> tuple[NodeEndpoint, ...]:
     """Parse each URL with `parse_address`. Raise `ValueError` if the list is empty."""
     if not urls:
         raise ValueError(f"no base_url given; for example {DEFAULT_URL}")
+    if (data_dir := data_dir_of(urls)) is not None:
+        return (NodeEndpoint(urls[0], data_dir=data_dir),)
     return tuple(parse_address(url) for url in urls)
 
 

@@ -15,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from wheelsched.client import Client
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.transport import urls_of
+from wheelsched.core.data_dirs import DATA_DIR_VARIABLE
 from wheelsched.core.masking import hides_frames
 from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.worker import App, framework_defaults
@@ -43,9 +44,10 @@ def read_settings() -> Mapping[str, Any]:
 def install_defaults() -> None:
     """Give the project's codec and time zone to every `App` that has none. Raise `ImproperlyConfigured` if one must name its codec."""
     given = read_settings()
-    urls = frozenset(url.rstrip("/") for url in urls_of(given.get("URL")))
+    urls = frozenset(url.rstrip("/") for url in _urls(given))
     # If the variable differs from the setting, it may name another cluster, whose workers lack this codec.
-    is_one_cluster = not os.environ.get(URL_VARIABLE) or not urls.isdisjoint(url.rstrip("/") for url in urls_of(None))
+    has_variable = os.environ.get(URL_VARIABLE) or os.environ.get(DATA_DIR_VARIABLE)
+    is_one_cluster = not has_variable or not urls.isdisjoint(url.rstrip("/") for url in _urls({}))
     zone = given.get("TIME_ZONE") or settings.TIME_ZONE
     defaults = framework_defaults.FrameworkDefaults(
         time_zone=None if zone == "UTC" else zone, codec=given.get("CODEC"), urls=urls, covers_default_url=is_one_cluster
@@ -54,6 +56,14 @@ def install_defaults() -> None:
         framework_defaults.install(defaults)
     except ValueError as error:
         raise ImproperlyConfigured(str(error)) from None
+
+
+@hides_frames
+def _urls(given: Mapping[str, Any]) -> list[str]:
+    try:
+        return urls_of(given.get("URL"), given.get("DATA_DIR"))
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"WHEELSCHED is invalid: {error}") from None
 
 
 def get_outbox_databases() -> list[str]:
@@ -75,7 +85,7 @@ def get_app() -> App:
 @functools.cache
 def get_client() -> Client:
     """Return a blocking client for the configured nodes, which all threads share."""
-    return Client(read_settings().get("URL"), **_options(_ACCESS | {"CODEC", "ENQUEUE_TIMEOUT_S"}))
+    return Client(read_settings().get("URL"), **_options(_ACCESS | {"CODEC", "DATA_DIR", "ENQUEUE_TIMEOUT_S"}))
 
 
 def _options(keys: frozenset[str]) -> dict[str, Any]:

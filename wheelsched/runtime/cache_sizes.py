@@ -23,7 +23,7 @@ class CacheSizes(NamedTuple):
 
 FULL_SIZES: Final = CacheSizes(StoreSettings().block_cache_mib, StoreSettings().write_buffer_mib, 128, 4_096)
 # Small write buffers cost the most CPU time, in compactions, so they shrink the least.
-_SMALLEST_SIZES: Final = CacheSizes(8, 24, 8, 512)
+SMALLEST_SIZES: Final = CacheSizes(8, 24, 8, 512)
 # Between these limits for one process, the sizes grow evenly, so that a node with full caches uses a little over half of its memory.
 _SMALLEST_UP_TO_MIB: Final = 320
 _FULL_FROM_MIB: Final = 1_024
@@ -38,7 +38,7 @@ def fit_caches(settings: Settings, limit_bytes: int) -> CacheSizes:
     if not limit_bytes or process_mib >= _FULL_FROM_MIB:
         return FULL_SIZES
     growth = max(process_mib - _SMALLEST_UP_TO_MIB, 0) / (_FULL_FROM_MIB - _SMALLEST_UP_TO_MIB)
-    pairs = zip(_SMALLEST_SIZES, FULL_SIZES, strict=True)
+    pairs = zip(SMALLEST_SIZES, FULL_SIZES, strict=True)
     sizes = CacheSizes(*(min(round(processes * (smallest + growth * (full - smallest))), full) for smallest, full in pairs))
     if sizes == FULL_SIZES:
         return sizes

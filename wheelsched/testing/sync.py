@@ -21,6 +21,7 @@ from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core.settings import Settings
+from wheelsched.core.data_dirs import DATA_DIR_VARIABLE
 from wheelsched.core.urls import URL_VARIABLE, NodeEndpoint
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing.direct import DirectTransport
@@ -212,6 +213,8 @@ class SyncTestNode:
         stack.enter_context(patch.object(BlockingTransport, "exchange", exchange_blocking))
         stack.enter_context(patch.object(PooledTransport, "exchange", exchange))
         stack.enter_context(patch.object(Outbox, "_now", now_for))
+        if (data_dir := os.environ.pop(DATA_DIR_VARIABLE, None)) is not None:
+            stack.callback(os.environ.update, {DATA_DIR_VARIABLE: data_dir})
         before = os.environ.get(URL_VARIABLE)
         os.environ[URL_VARIABLE] = self.url
         stack.callback(lambda: os.environ.pop(URL_VARIABLE, None) if before is None else os.environ.update({URL_VARIABLE: before}))

@@ -79,6 +79,8 @@ class App(LoadableApp):
     Args:
         base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, or else `http://127.0.0.1:8080`.
             `wheelsched worker --url` overrides it.
+        data_dir: A data directory, instead of `base_url`. The worker command and `run` keep a node running there, and producers find
+            it there. The default is `WHEELSCHED_DATA_DIR`.
         slots: How many jobs run at once. The attribute `slots` changes it while the worker runs.
         lease_s: How soon a crashed worker's jobs are retried. It does not limit a handler, because the worker extends the lease after each
             third of this time.
@@ -107,6 +109,7 @@ class App(LoadableApp):
         self,
         base_url: str | Sequence[str] | None = None,
         *,
+        data_dir: str | os.PathLike[str] | None = None,
         slots: int = 10,
         lease_s: Seconds = 45.0,
         wait_s: Seconds = 20.0,
@@ -128,9 +131,9 @@ class App(LoadableApp):
         **access: Unpack[AccessOptions],
     ) -> None:
         mask_token(access)
-        self._names_url, self._names_codec, self._job_logs = base_url is not None, codec is not UNSET, job_logs
+        self._names_url, self._names_codec, self._job_logs = (base_url, data_dir) != (None, None), codec is not UNSET, job_logs
         codec = None if codec is UNSET else codec
-        base_url = urls_of(base_url)  # This masks any password.
+        base_url = urls_of(base_url, data_dir)  # This masks any password.
         check_access_names(App, access)
         enqueue_timeout_s = None if enqueue_timeout_s is None else checked_enqueue_timeout(enqueue_timeout_s)
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
@@ -632,8 +635,9 @@ class App(LoadableApp):
         # so would the worker itself, which has to look up the node's address now and then.
         threads = self._threads_for(self.slots if concurrency is None else concurrency)
         self._executor = DefaultExecutor(threads, thread_name_prefix="wheelsched asyncio")
+        urls = self._settings.base_urls if url is None else urls_of(url)
         # This does not use `asyncio.run`, which would wait for ever for a task or a thread that does not stop.
-        with self._signals(), closing(asyncio.new_event_loop()) as loop:
+        with running_own_node(urls), self._signals(), closing(asyncio.new_event_loop()) as loop:
             loop.set_default_executor(self._executor)
             asyncio.set_event_loop(loop)
             status, self._runner = 1, None

@@ -12,7 +12,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Final
@@ -20,6 +20,7 @@ from typing import Final
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client
 from wheelsched.client.transport import urls_of
+from wheelsched.core.data_dirs import DATA_DIR_VARIABLE, data_dir_of
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.urls import URL_VARIABLE
@@ -31,6 +32,7 @@ from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
+from wheelsched.worker.own_node import describe_own_node, running_own_node
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules, unowned_remedy
@@ -79,11 +81,13 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     logs.choose(options.log_level, options.log_format)
     logs.before_import()
     if options.reload and not is_deploy_step and not reloader.attach_to_supervisor():
-        reloader.supervise(reloader.folders_of(application if isinstance(application, str) else None))
+        # The node outlasts the reloads, unless only the application names its directory.
+        with own_node_for(options, [] if options.url is None else urls_of(options.url)):
+            reloader.supervise(reloader.folders_of(application if isinstance(application, str) else None))
         return Summary()
     # These are for the clients that handlers make to enqueue further jobs.
     if options.url is not None:
-        os.environ[URL_VARIABLE] = options.url
+        _export_address(options.url)
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
     app = _load(application) if isinstance(application, str) else application
     app._restart_command = command
@@ -97,14 +101,29 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     )
     settings = app._configure(slots=options.slots, grace_s=options.grace_s, job_logs=options.job_logs, schedules=policy)
     try:
-        if is_deploy_step:
-            return Summary(schedules=asyncio.run(_sync(app, settings, options, say)))
-        _work(app, settings, options, queues, say)
+        urls = settings.base_urls if options.url is None else urls_of(options.url)
+        with own_node_for(options, urls):
+            if is_deploy_step:
+                return Summary(schedules=asyncio.run(_sync(app, settings, options, say)))
+            for line in describe_own_node(urls):
+                say(line)
+            _work(app, settings, options, queues, say)
     except ValueError as error:  # from the settings or a start hook; what goes wrong at work comes in a group
         if _is_raised_by_application(error):
             raise
         raise UsageError(str(error)) from error
     return Summary(queues)
+
+
+def own_node_for(options: WorkerOptions, urls: Sequence[str]) -> AbstractContextManager[None]:
+    """Return a context that keeps a node running if `urls` stand for a data directory. The node logs as the worker does."""
+    return running_own_node(urls, log_level=options.log_level, log_format=options.log_format)
+
+
+def _export_address(url: str) -> None:
+    data_dir = data_dir_of([url])
+    os.environ.pop(DATA_DIR_VARIABLE if data_dir is None else URL_VARIABLE, None)
+    os.environ.update({URL_VARIABLE: url} if data_dir is None else {DATA_DIR_VARIABLE: data_dir})
 
 
 def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Sequence[str], say: Callable[[str], object]) -> None:

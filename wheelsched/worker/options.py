@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Final, cast
 
 from wheelsched.client.access import AccessOptions
+from wheelsched.client.transport import urls_of
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.core.urls import DEFAULT_URL
@@ -23,7 +24,7 @@ class UsageError(ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The values of `OPTIONS`. None means that the application decides."""
+    """The values of `OPTIONS`. None means that the application decides. `--data-dir` becomes a `url`."""
 
     url: str | None = None
     token_file: str | None = None
@@ -48,6 +49,11 @@ class WorkerOptions:
         """Pick the options from what a parser returned. Other keys are ignored, and a missing key or None means the default."""
         given = {field.name: parsed[field.name] for field in fields(cls) if parsed.get(field.name) is not None}
         given["queues"] = tuple(name.strip() for names in given.get("queues", ()) for name in names.split(","))
+        if parsed.get("data_dir") is not None:
+            try:
+                (given["url"],) = urls_of(given.get("url"), parsed["data_dir"])
+            except ValueError as error:
+                raise UsageError(str(error)) from None
         return cls(**given)
 
     @property
@@ -117,6 +123,12 @@ OPTIONS: Final = (
         ("--url",),
         "The node's URL, or several separated by commas. Overrides the application's URL, which overrides "
         f"WHEELSCHED_URL.  [default: {DEFAULT_URL}]",
+    ),
+    Option(
+        "data_dir",
+        ("--data-dir",),
+        "Run a node with its data in this directory, or join the one that another worker runs there.  [env var: WHEELSCHED_DATA_DIR]",
+        "DIR",
     ),
     # No option takes the token itself, because everybody could read it in the process list.
     Option("token_file", ("--token-file",), "A file with the API token.  [env var: WHEELSCHED_TOKEN_FILE, or WHEELSCHED_TOKEN]"),

@@ -1,0 +1,28 @@
+"""Connects to the Unix socket of a worker's own node."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+from wheelsched.core.data_dirs import socket_path
+
+
+def connect_to_data_dir(data_dir: str, timeout_s: float) -> socket.socket:
+    """Return a connected socket, or raise OSError. It never waits, because the kernel accepts or rejects a local connection at once."""
+    connected = socket.socket(socket.AF_UNIX)
+    try:
+        connected.settimeout(timeout_s)
+        with socket_path(data_dir) as path:
+            connected.connect(path)
+    except BaseException:
+        connected.close()
+        raise
+    return connected
+
+
+def is_listening(data_dir: str) -> bool:
+    """Return whether a worker's node accepts connections in `data_dir`."""
+    with suppress(OSError), connect_to_data_dir(data_dir, 0):
+        return True
+    return False

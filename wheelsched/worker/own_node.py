@@ -1,0 +1,181 @@
+"""Keeps a node running in a worker's data directory. `cli/own_node.py` is that node's process.
+
+Every worker on the directory watches the node's lock, and starts a node as its child when the lock is free. If two do so at once, the
+child that does not get the lock exits. A node ends with the worker that started it, and another worker then starts the next.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from wheelsched.client.node_socket import is_listening
+from wheelsched.core.data_dirs import CONSOLE_URL_FILE, DATA_DIR_VARIABLE, EXIT_NOT_NEEDED, LOCK_FILE, NODE_STOP_S, PRIVATE_FOLDER, TOKEN_FILE, data_dir_of
+from wheelsched.core.platforms import lock_nowait, sync_directory
+from wheelsched.worker.host import system
+from wheelsched.worker.options import UsageError
+
+log = structlog.get_logger("wheelsched.worker")
+
+_POLL_S: Final = 0.25
+_QUICK_POLL_S: Final = 0.02
+_RESTART_DELAY_S_MAX: Final = 10.0
+_SLOW_START_S: Final = 15.0
+
+_supervised: Final[set[str]] = set()
+
+
+@contextmanager
+def running_own_node(urls: Sequence[str], *, log_level: str | None = None, log_format: str = "text") -> Iterator[None]:
+    """If `urls` stand for a data directory, keep a node running there during the block. Raise `UsageError` if none can start.
+
+    An inner block for the same directory does nothing.
+    """
+    if (data_dir := data_dir_of(urls)) is None or data_dir in _supervised:
+        yield
+        return
+    if find_spec("wheelsched.cli") is None:
+        raise UsageError(
+            "a worker with a data directory runs a node, which wheelsched-sdk lacks; run `pip uninstall wheelsched-sdk`, and then "
+            "`pip install /path/to/wheelsched` with the path of your clone (see docs/installing.md)"
+        )
+    _prepare(Path(data_dir))
+    # The node's routine messages would bury the worker's.
+    supervisor = _NodeSupervisor(data_dir, [log_level if log_level in ("debug", "error") else "warning", log_format])
+    _supervised.add(data_dir)
+    try:
+        supervisor.start()
+        yield
+    finally:
+        _supervised.discard(data_dir)
+        supervisor.stop()
+
+
+def describe_own_node(urls: Sequence[str]) -> list[str]:
+    """Return the lines that tell a person how to reach the running node, or none if `urls` are ordinary ones."""
+    if (data_dir := data_dir_of(urls)) is None:
+        return []
+    lines = [f"data in {data_dir}; give other programs {DATA_DIR_VARIABLE}={shlex.quote(data_dir)}"]
+    if url := Path(data_dir, CONSOLE_URL_FILE).read_text(encoding="utf-8").strip():
+        lines.append(f"console: {url}/ui/; log in with the token from `cat {shlex.quote(os.path.join(data_dir, TOKEN_FILE))}`")
+    return lines
+
+
+def _prepare(data_dir: Path) -> None:
+    """Create the directory and its private folder, unless they exist. A missing parent is probably a typo or an unmounted volume."""
+    folder = data_dir / PRIVATE_FOLDER
+    try:
+        with suppress(FileExistsError):
+            data_dir.mkdir(mode=0o700)
+            sync_directory(data_dir.parent)
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if (owner := folder.lstat().st_uid) != os.geteuid():
+            raise UsageError(f"the data directory {data_dir} belongs to the user with id {owner}; run the worker as that user")
+        folder.chmod(0o700)  # A copy or a volume's driver may have widened the mode.
+        (data_dir / LOCK_FILE).touch(mode=0o600)
+    except FileNotFoundError:
+        raise UsageError(f"cannot create the data directory {data_dir}, because {data_dir.parent} does not exist; check the path") from None
+    except OSError as error:
+        raise UsageError(f"the data directory {data_dir} cannot be used: {error.strerror}; this user must be able to write to it") from None
+
+
+class _NodeSupervisor:
+    """Starts a node whenever the directory has none. It tracks its child by pid, because a worker that restarts itself keeps only that."""
+
+    def __init__(self, data_dir: str, arguments: Sequence[str]) -> None:
+        self._data_dir = data_dir
+        self._command = [sys.executable, "-P", "-m", "wheelsched.cli.own_node", data_dir, str(os.getpid()), *arguments]
+        # A service manager's notifications are the worker's.
+        self._environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="wheelsched node watch", daemon=True)
+        owner = Path(data_dir, LOCK_FILE).read_text(encoding="ascii").strip()
+        self._pid = int(owner) if owner.isdecimal() and not self._is_lock_free() and int(owner) in system.children(os.getpid()) else None
+
+    def start(self) -> None:
+        """Wait until a node is listening, and then watch it on a thread. The wait has no limit, because recovering a large log has none."""
+        warn_at_s = time.monotonic() + _SLOW_START_S
+        while not is_listening(self._data_dir):
+            if (code := self._take_exit_code()) is not None and code > 0 and code != EXIT_NOT_NEEDED:
+                raise UsageError(f"the node in {self._data_dir} could not start; its error is above")
+            self._start_if_needed()
+            if time.monotonic() > warn_at_s:
+                warn_at_s += _SLOW_START_S
+                log.warning("waiting_for_node", data_dir=self._data_dir)
+            time.sleep(_QUICK_POLL_S)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the node if it is this worker's child, and wait for it to exit."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join()
+        for number in (signal.SIGTERM, system.KILL_SIGNAL):
+            self._take_exit_code()
+            if self._pid is not None:
+                os.kill(self._pid, number)
+            until_s = time.monotonic() + NODE_STOP_S
+            while self._pid is not None and self._take_exit_code() is None and time.monotonic() < until_s:
+                time.sleep(_QUICK_POLL_S)
+
+    def _watch(self) -> None:
+        delay_s = _POLL_S
+        while not self._stopping.wait(_POLL_S):
+            try:
+                if (code := self._take_exit_code()) is None:
+                    self._start_if_needed()
+                    if delay_s > _POLL_S and is_listening(self._data_dir):
+                        delay_s = _POLL_S
+                    continue
+                if code == EXIT_NOT_NEEDED:
+                    continue
+                log.warning("node_ended", data_dir=self._data_dir, how=system.describe_exit(code), restart_in_s=delay_s)
+            except OSError as error:
+                log.error("node_not_started", data_dir=self._data_dir, error=str(error), restart_in_s=delay_s)
+            self._stopping.wait(delay_s - _POLL_S)
+            delay_s = min(2 * delay_s, _RESTART_DELAY_S_MAX)
+
+    def _start_if_needed(self) -> None:
+        if self._pid is None and self._is_lock_free():
+            # In a session of its own, the node does not get the terminal's Ctrl-C, and serves the worker until that has finished.
+            process = subprocess.Popen(
+                self._command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=self._environment, start_new_session=True
+            )
+            self._pid = process.pid
+            process.returncode = 0  # This keeps `subprocess` from collecting the exit code.
+
+    def _take_exit_code(self) -> int | None:
+        """If the child has ended, forget it and return its exit code. A negative code is the signal that killed it."""
+        if self._pid is None:
+            return None
+        try:
+            pid, status = os.waitpid(self._pid, os.WNOHANG)
+        except ChildProcessError:  # The application has collected it.
+            pid, status = self._pid, 0
+        if not pid:
+            return None
+        self._pid = None
+        return os.waitstatus_to_exitcode(status)
+
+    def _is_lock_free(self) -> bool:
+        import fcntl  # Windows lacks it.
+
+        with open(os.path.join(self._data_dir, LOCK_FILE), "rb") as lock:
+            try:
+                lock_nowait(lock.fileno())
+            except BlockingIOError:
+                return False
+            fcntl.flock(lock, fcntl.LOCK_UN)  # Closing is not enough if a handler has just forked.
+            return True
