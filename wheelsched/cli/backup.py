@@ -14,10 +14,10 @@ import click
 from wheelsched.cli.backup_request import BackupThread, backups_to
 from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, suggesting_without_blobs, verify_timelines
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
-from wheelsched.client.node_socket import is_listening
 from wheelsched.cli.node_client import NodeConnection, choose_url
-from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options, url_options
+from wheelsched.cli.options import CommandContext, Timestamp, json_option, url_options
 from wheelsched.cli.output import Output, advancer, format_size
+from wheelsched.client.node_socket import is_listening
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
@@ -40,7 +40,7 @@ _POLL_S: Final = 0.2
     "data_dirs",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     multiple=True,
-    help="Read this data directory of a stopped node instead of asking a running one. May be repeated. If a worker's node is running there, ask that.",
+    help="Read this data directory of a stopped node, or ask the node that a worker runs there. May be repeated.",
 )
 @url_options
 def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> int:

@@ -45,6 +45,7 @@ def main(data_dir: str, worker_pid: str, log_level: str, log_format: str) -> int
     _create_token(directory / TOKEN_FILE)
     defaults: dict[str, Value] = {
         "cluster.group_count": DEV_GROUP_COUNT,
+        "http.connections_max": 2_000,
         "http.port": _choose_port(directory / CONSOLE_URL_FILE),
         "logging.level": log_level,
         "logging.format": log_format,
@@ -67,7 +68,7 @@ def main(data_dir: str, worker_pid: str, log_level: str, log_format: str) -> int
 
 
 def _follow_worker(pid: int) -> None:
-    """Stop this process when the worker has gone. A pipe would not do: a handler's fork keeps it open, and the worker's `exec` closes it."""
+    """Stop this process when the worker has gone. A pipe would stay open in a handler's fork, and close at the worker's `exec`."""
     while os.getppid() == pid:
         time.sleep(_POLL_S)
     os.kill(os.getpid(), signal.SIGTERM)

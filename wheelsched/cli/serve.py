@@ -241,7 +241,13 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
 
 
 async def _serve(
-    settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int, is_dev: bool, for_worker: WorkerHooks | None
+    settings: Settings,
+    load: Callable[[], Settings],
+    output: Output,
+    without: tuple[str, ...],
+    if_removed: int,
+    is_dev: bool,
+    for_worker: WorkerHooks | None,
 ) -> int:
     stop, reload = _StopSignal(), ConfigReloadHandler(settings, load)
     stop.listen()
@@ -347,7 +353,9 @@ async def _serve_until_stopped(
             try:
                 await server.listen_on(await asyncio.to_thread(for_worker.open_socket, _url_of(settings, server.port)))
             except OSError as error:
-                raise CommandFailed(f"cannot create a socket in {data_dir(settings)}: {error}; choose a directory on a local disk") from error
+                raise CommandFailed(
+                    f"cannot create a socket in {data_dir(settings)}: {error}; choose a directory on a local disk"
+                ) from error
         _announce(settings, server.port, output)
         async with systemd.serving(node):
             asked = await stop.wait_or(running)

@@ -6,6 +6,7 @@ import socket
 from contextlib import suppress
 
 from wheelsched.core.data_dirs import socket_path
+from wheelsched.core.platforms import IS_WINDOWS
 
 
 def connect_to_data_dir(data_dir: str, timeout_s: float) -> socket.socket:
@@ -23,6 +24,8 @@ def connect_to_data_dir(data_dir: str, timeout_s: float) -> socket.socket:
 
 def is_listening(data_dir: str) -> bool:
     """Return whether a worker's node accepts connections in `data_dir`."""
+    if IS_WINDOWS:
+        return False
     with suppress(OSError), connect_to_data_dir(data_dir, 0):
         return True
     return False

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 from urllib.parse import quote, unquote
 
@@ -84,6 +84,14 @@ def socket_path(data_dir: str) -> Iterator[str]:
         yield f"/proc/self/fd/{descriptor}/{SOCKET_FILE}"
     finally:
         os.close(descriptor)
+
+
+def read_console_url(urls: Sequence[str]) -> str:
+    """Return the URL at which a browser reaches a worker's own node, or an empty string if `urls` name none that has a console."""
+    if (data_dir := data_dir_of(urls)) is not None:
+        with suppress(OSError), open(os.path.join(data_dir, CONSOLE_URL_FILE), encoding="utf-8") as file:
+            return file.read().strip()
+    return ""
 
 
 def describe_connect_error(data_dir: str, error: Exception) -> str:

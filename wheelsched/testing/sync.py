@@ -20,8 +20,8 @@ from wheelsched.client import AsyncClient, Client, Job, NewJob
 from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Headers, Request
-from wheelsched.core.settings import Settings
 from wheelsched.core.data_dirs import DATA_DIR_VARIABLE
+from wheelsched.core.settings import Settings
 from wheelsched.core.urls import URL_VARIABLE, NodeEndpoint
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing.direct import DirectTransport

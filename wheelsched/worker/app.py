@@ -42,6 +42,7 @@ from wheelsched.worker.framework_defaults import FrameworkDefaults
 from wheelsched.worker.host import system
 from wheelsched.worker.host.async_methods import on_call
 from wheelsched.worker.host.default_executor import DefaultExecutor
+from wheelsched.worker.own_node import running_own_node
 from wheelsched.worker.running.lanes import lanes_of
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.running.settings import Limits, WorkerSettings

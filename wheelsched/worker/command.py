@@ -88,6 +88,8 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     # These are for the clients that handlers make to enqueue further jobs.
     if options.url is not None:
         _export_address(options.url)
+    elif data_dir := os.environ.get(DATA_DIR_VARIABLE):  # They may run in another directory.
+        os.environ[DATA_DIR_VARIABLE] = os.path.abspath(os.path.expanduser(data_dir))
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
     app = _load(application) if isinstance(application, str) else application
     app._restart_command = command

@@ -22,7 +22,16 @@ from typing import Final
 import structlog
 
 from wheelsched.client.node_socket import is_listening
-from wheelsched.core.data_dirs import CONSOLE_URL_FILE, DATA_DIR_VARIABLE, EXIT_NOT_NEEDED, LOCK_FILE, NODE_STOP_S, PRIVATE_FOLDER, TOKEN_FILE, data_dir_of
+from wheelsched.core.data_dirs import (
+    DATA_DIR_VARIABLE,
+    EXIT_NOT_NEEDED,
+    LOCK_FILE,
+    NODE_STOP_S,
+    PRIVATE_FOLDER,
+    TOKEN_FILE,
+    data_dir_of,
+    read_console_url,
+)
 from wheelsched.core.platforms import lock_nowait, sync_directory
 from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
@@ -68,7 +77,7 @@ def describe_own_node(urls: Sequence[str]) -> list[str]:
     if (data_dir := data_dir_of(urls)) is None:
         return []
     lines = [f"data in {data_dir}; give other programs {DATA_DIR_VARIABLE}={shlex.quote(data_dir)}"]
-    if url := Path(data_dir, CONSOLE_URL_FILE).read_text(encoding="utf-8").strip():
+    if url := read_console_url(urls):
         lines.append(f"console: {url}/ui/; log in with the token from `cat {shlex.quote(os.path.join(data_dir, TOKEN_FILE))}`")
     return lines
 

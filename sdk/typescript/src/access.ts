@@ -1,6 +1,8 @@
 /** Where a client connects to and how it authenticates: node addresses, the token, the tenant and TLS files. */
 
 import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { checkDataDir, TOKEN_FILE } from "./data-dir.js";
 
 const DEFAULT_URL = "http://127.0.0.1:8080";
 const VISIBLE_ASCII = /^[!-~]+$/;
@@ -9,6 +11,8 @@ const VISIBLE_ASCII = /^[!-~]+$/;
 export interface AccessOptions {
   /** A node's URL, or several for failover. The default is `WHEELSCHED_URL`, separated by commas, or else `http://127.0.0.1:8080`. */
   urls?: string | readonly string[] | undefined;
+  /** The data directory of a worker that brings its own node, instead of `urls`. The default is `WHEELSCHED_DATA_DIR`. */
+  dataDir?: string | undefined;
   /** The API token. */
   token?: string | undefined;
   /** A file with the token. It is read again after a 401, so rotating a token needs no restart. */
@@ -29,6 +33,8 @@ export interface Address {
   port: string;
   pathPrefix: string;
   authorization: string | undefined;
+  /** Set for a worker's own node, which is reached through a socket there. */
+  dataDir?: string;
 }
 
 export class Access {
@@ -40,8 +46,7 @@ export class Access {
 
   constructor(options: AccessOptions) {
     const { env } = process;
-    const urls = options.urls ?? (env.WHEELSCHED_URL || DEFAULT_URL);
-    this.addresses = (typeof urls === "string" ? urls.split(",").filter((url) => url.trim()) : urls).map(parseAddress);
+    this.addresses = addressesOf(options);
     if (this.addresses.length === 0) throw new TypeError(`urls is empty; give a URL like ${DEFAULT_URL}`);
 
     if (options.token !== undefined && options.tokenFile !== undefined) throw new TypeError("pass either token or tokenFile, not both");
@@ -52,6 +57,8 @@ export class Access {
     this.#tokenFile = isTokenGiven ? options.tokenFile : env.WHEELSCHED_TOKEN_FILE;
     this.#token = this.#tokenFile ? readToken(this.#tokenFile) : (options.token ?? env.WHEELSCHED_TOKEN ?? "");
     if (this.#token) checkHeaderValue("the token", this.#token);
+    const dataDir = this.addresses[0]?.dataDir;
+    if (dataDir && !this.#token) this.#tokenFile = join(dataDir, TOKEN_FILE);
     if (options.tenant === "") throw new TypeError("tenant is empty; give a tenant's name, or leave the option out");
     this.#tenant = options.tenant || env.WHEELSCHED_TENANT;
     if (this.#tenant) checkHeaderValue("tenant", this.#tenant);
@@ -68,6 +75,7 @@ export class Access {
 
   headers(address: Address): Record<string, string> {
     const headers: Record<string, string> = {};
+    if (!this.#token) this.renew(""); // A data directory has no token before its first worker has started.
     const authorization = address.authorization ?? (this.#token && `Bearer ${this.#token}`);
     if (authorization) headers.authorization = authorization;
     if (this.#tenant) headers["wheelsched-tenant"] = this.#tenant;
@@ -100,6 +108,21 @@ function readToken(file: string): string {
   if (!token) throw new TypeError(`tokenFile ${file} contains no token`);
   checkHeaderValue(`the token in ${file}`, token);
   return token;
+}
+
+function addressesOf({ urls, dataDir }: AccessOptions): Address[] {
+  if (urls == null && dataDir == null) {
+    urls = process.env.WHEELSCHED_URL || undefined;
+    dataDir = process.env.WHEELSCHED_DATA_DIR || undefined;
+    if (urls && dataDir) throw new TypeError("WHEELSCHED_URL and WHEELSCHED_DATA_DIR are both set; unset one of them");
+  }
+  if (dataDir == null) {
+    urls ??= DEFAULT_URL;
+    return (typeof urls === "string" ? urls.split(",").filter((url) => url.trim()) : urls).map(parseAddress);
+  }
+  if (urls != null) throw new TypeError("pass either urls or dataDir, not both");
+  const path = checkDataDir(dataDir);
+  return [{ ...parseAddress("http://localhost"), url: `data-dir:${path}`, dataDir: path }];
 }
 
 function parseAddress(text: string): Address {

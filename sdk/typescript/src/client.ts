@@ -20,6 +20,7 @@ export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" |
 
 const OPTIONS = {
   urls: true,
+  dataDir: true,
   token: true,
   tokenFile: true,
   tenant: true,

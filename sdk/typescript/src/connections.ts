@@ -3,6 +3,7 @@
 import * as http from "node:http";
 import * as https from "node:https";
 import type { Access, Address } from "./access.js";
+import { describeConnectError, openSocketPath } from "./data-dir.js";
 import { UnreachableError } from "./errors.js";
 import { OutcomeUnknownError } from "./generated/errors.js";
 import { clearTimeout, setTimeout } from "./real-time.js";
@@ -55,10 +56,12 @@ export class Connections {
     const { method, target, headers, body, timeoutMs, signal } = request;
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
+      const local = address.dataDir === undefined ? undefined : openLocal(address.dataDir);
       const outgoing = (address.isTls ? https : http).request({
         agent: address.isTls ? this.#tls : this.#plain,
         host: address.host,
         port: address.port,
+        socketPath: local?.path,
         path: address.pathPrefix + target,
         method,
         headers: body === undefined ? headers : { ...headers, "content-length": Buffer.byteLength(body) },
@@ -68,6 +71,7 @@ export class Connections {
       let connectTimer: NodeJS.Timeout | undefined;
 
       const finish = () => {
+        if (!isOver) local?.release();
         isOver = true;
         clearTimeout(deadline);
         clearTimeout(connectTimer);
@@ -86,7 +90,9 @@ export class Connections {
         abandon(
           isConnected
             ? new OutcomeUnknownError(`${method} ${withoutSearchText(target)} got no response from ${address.url}: ${why}`, { cause })
-            : new UnreachableError(`cannot connect to ${address.url}: ${why}`, { cause }),
+            : address.dataDir
+              ? unreachableIn(address.dataDir, cause)
+              : new UnreachableError(`cannot connect to ${address.url}: ${why}`, { cause }),
         );
       };
       const timeOut = (afterMs: number) => fail(Object.assign(new Error(`timed out after ${afterMs / 1000} s`), { code: "ETIMEDOUT" }));
@@ -141,4 +147,16 @@ export class Connections {
 /** Hides the text of a search in a request's target. It is often personal data, and error messages end up in logs. */
 export function withoutSearchText(target: string): string {
   return target.replaceAll(/([?&](?:payload|error)=)[^&]*/g, "$1hidden");
+}
+
+function openLocal(dataDir: string): ReturnType<typeof openSocketPath> {
+  try {
+    return openSocketPath(dataDir);
+  } catch (error) {
+    throw unreachableIn(dataDir, error as NodeJS.ErrnoException);
+  }
+}
+
+function unreachableIn(dataDir: string, cause: NodeJS.ErrnoException): UnreachableError {
+  return new UnreachableError(describeConnectError(dataDir, cause), { cause });
 }

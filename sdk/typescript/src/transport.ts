@@ -119,6 +119,8 @@ export class Transport {
     this.#codec = checkCodec(options.codec);
     if (this.#codec) this.options = { ...options, codec: undefined }; // A worker copies them to a thread, which takes no functions.
     this.#access = new Access(options);
+    const dataDir = this.#access.addresses[0]?.dataDir;
+    if (dataDir) this.options = { ...this.options, dataDir }; // The process may change its working directory.
     this.#connections = new Connections(this.#access);
     this.#index = Math.floor(Math.random() * this.#access.addresses.length);
     // The options may hold a token, which must not show when a client is logged.

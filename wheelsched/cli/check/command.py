@@ -23,6 +23,7 @@ from wheelsched.cli.check.state_file import locked_state, new_state, save_state
 from wheelsched.cli.errors import FAILURE, OK, UNDELIVERED, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import DURATION, CommandContext, remote_options
 from wheelsched.cli.output import Output
+from wheelsched.core.data_dirs import read_console_url
 from wheelsched.core.schemas.base import check_name
 
 CONFIRM_S: Final = 60.0
@@ -130,7 +131,8 @@ def _run(
     with remote.client, locked_state(state_path) if state_path else nullcontext(new_state()) as state:
         found = read_findings(remote, selection, state, confirm_s)
         is_available = not found.has_problem(UNAVAILABLE)
-        details = FailureDetailReader(remote, console_url or remote.url, with_logs=not no_logs, is_available=is_available)
+        console_url = console_url or read_console_url([remote.url]) or remote.url
+        details = FailureDetailReader(remote, console_url, with_logs=not no_logs, is_available=is_available)
         secrets = [remote.token, *(each.url for each in destinations if each.is_valid)]
         names = {each: each.identity(state.salt) for each in destinations}
         state = record(forget_ignored(state, selection.ignored), found, [_STDOUT, *names.values()], selection.since_ms)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, get_args
@@ -18,17 +18,18 @@ from wheelsched.cli.importing.common import check_zone
 from wheelsched.cli.options import F, json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.worker import worker_options
+from wheelsched.client.transport import urls_of
 from wheelsched.commands.exec_app import exec_app
 from wheelsched.commands.reload_signals import ReloadRequest, catching_reload_signals
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN
 from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.urls import DEFAULT_URL
-from wheelsched.worker.command import run_worker
+from wheelsched.worker.command import own_node_for, run_worker
 from wheelsched.worker.handover import Command
 from wheelsched.worker.host.init_process import become_init
 from wheelsched.worker.options import OPTIONS, WorkerOptions
 
-_UNCHANGED_OPTIONS: Final = ("token_file", "tenant", "ca_file", "cert_file", "monitor", "log_format")
+_UNCHANGED_OPTIONS: Final = ("data_dir", "token_file", "tenant", "ca_file", "cert_file", "monitor", "log_format")
 
 
 def _shared_options(*, slots: int, grace: str) -> Callable[[F], F]:
@@ -117,17 +118,19 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
     from wheelsched.commands.machine_zone import machine_zone
     from wheelsched.cron import ZoneData
 
-    with _running_worker() as reload:
+    with _running_worker() as reload, ExitStack() as stack:
         reading = {name: options.pop(name) for name in ("prefix", "system", "overlap", "shadow", "strict")}
         file = CrontabFile(path=path, queue=queue, zone=zone or machine_zone(ZoneData.of_package()), **reading)
         first = file.parse(file.read())
         output.say(f"reading {path} in the time zone {file.zone}")
-        print_plan(output, asyncio.run(plan_with_pauses(file, first, WorkerOptions.of(options))))
+        worker = WorkerOptions.of(options)
+        stack.enter_context(own_node_for(worker, urls_of(worker.url)))  # The table shows which lines are paused.
+        print_plan(output, asyncio.run(plan_with_pauses(file, first, worker)))
         problems = [str(problem) for problem in first.plan.problems]
         output.result({"queues": [queue], "zone": file.zone, "schedules": list(first.entries), "problems": problems})
         if file.strict and problems:
             raise CommandFailed(f"{path} has problems, and --strict is set; correct the lines, or leave out --strict to run the others")
         if file.shadow:
             output.say("this is a shadow trial: the runs are recorded, and no command starts")
-        run_worker(crontab_app(file, first, lease_s=lease_s, reload=reload), WorkerOptions.of(options), say=output.say)
+        run_worker(crontab_app(file, first, lease_s=lease_s, reload=reload), worker, say=output.say)
     return OK
