@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from http_calls import wait_until
 
-from wheelsched.client import NewJob
+from wheelsched.client import Client, NewJob
 from wheelsched.webhooks import signed
 
 PATIENCE_S = 120
@@ -63,6 +63,12 @@ def wait_for_schedule(client, name):
 def rows_of(database, table):
     with closing(sqlite3.connect(database)) as connection:
         return connection.execute(f"SELECT * FROM {table}").fetchall()
+
+
+@effect_of("one-command")
+def check_one_command(reader, _client):
+    with Client(data_dir="jobs") as client:
+        assert results_in(client, "reports") == ["built May"]
 
 
 @effect_of("api")

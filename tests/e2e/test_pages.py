@@ -67,22 +67,25 @@ def test_a_block_is_not_run_if_it_is_marked(tmp_path: Path) -> None:
 def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Reader) -> None:
     """A new user's path. The timeout of this file is the five minutes that it may take."""
 
-    async def look() -> None:
+    async def look(url: str, token: str) -> None:
         async with open_browser() as browser, open_page(browser) as page:
-            await page.goto(f"{reader.url}/ui/")
+            await page.goto(url)
             user = User(page)
+            await page.locator("input[type=password]").fill(token)
+            await page.keyboard.press("Enter")
             await user.follow("Schedules")
             await user.follow("default.tasks.hello")
             await user.sees("Runs and skips", "SUCCEEDED")
 
     reader.follow(ROOT / "README.md")
-    with Client(reader.url) as client:
+    with Client(data_dir="jobs") as client:
         wait_until(lambda: [schedule.cron for schedule in client.schedules.list()] == ["* * * * *"], timeout_s=60)
         client.schedules.run("default.tasks.hello")  # The README offers "Run now" instead of waiting for the next minute.
         wanted = {"ada", "bob"}
         wait_until(lambda: {job.payload["args"][0] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
     if CHROMIUM:
-        asyncio.run(look())
+        url, file = re.findall(r"console: (\S+); log in .*`cat (.*)`", reader.shown)[0]
+        asyncio.run(look(url, Path(file).read_text().strip()))
 
 
 def test_the_sentry_recipe_reports_a_failed_attempt_with_its_tags(reader: Reader) -> None:

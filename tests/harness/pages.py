@@ -50,6 +50,7 @@ OWN_NETWORK: Final = f"127.{1 + os.getpid() // 250 % 250}.{1 + os.getpid() % 250
 _BLOCK: Final = re.compile(r"^(?: *<!-- ([^\n]*) -->\n+)?( *)```(\S*)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
 _FILE_NAME: Final = re.compile(r"# (\S+\.py)\n")
 _STARTS_NODE: Final = re.compile(r"^wheelsched (dev|serve)\b", re.MULTILINE)
+_BRINGS_NODE: Final = re.compile(r"wheelsched worker .*--data-dir|App\(data_dir=")
 _GOES_ON: Final = re.compile(r"^wheelsched (dev|serve|worker)\b[^&\n]*\n\Z", re.MULTILINE)
 _IS_UP: Final = "listens on http|worker_started"
 _STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
@@ -112,6 +113,7 @@ def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
         pytest.skip("the manual's examples run only in a network namespace, which this system does not allow")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/activate").touch()
+    (folder / ".venv/bin/wheelsched").symlink_to(Path(f"{venv}/bin" if venv else sysconfig.get_path("scripts"), "wheelsched").absolute())
     (folder / ".curlrc").write_text("fail\nshow-error\n")
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         reader = Reader(folder, stack)
@@ -155,7 +157,9 @@ class Reader:
         for program in ("curl", "jq"):
             if re.search(rf"\b{program} ", code) and not shutil.which(program):
                 pytest.skip(f"no {program}")
-        if ("wheelsched" in code or "curl" in code) and not _STARTS_NODE.search(code):
+        if _BRINGS_NODE.search(code):
+            del os.environ["WHEELSCHED_URL"]  # `reading` restores it.
+        elif ("wheelsched" in code or "curl" in code) and not _STARTS_NODE.search(code):
             self._node.start()
         self._open_terminal()
         for block in blocks:

@@ -8,7 +8,7 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 if "PGDATABASE" in os.environ:  # libpq reads PGHOST, PGUSER and the like
     DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"], "CONN_MAX_AGE": 600}}
 else:
-    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.sqlite3", "OPTIONS": {"transaction_mode": "IMMEDIATE"}}}
+    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.sqlite3"}}
 
 INSTALLED_APPS = ["shop", "wheelsched.django"]
 WHEELSCHED = {"SLOTS": 4}  # optional

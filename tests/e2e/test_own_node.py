@@ -1,0 +1,229 @@
+"""A worker with a data directory brings its own node, and other programs find it there."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+
+import pytest
+from http_calls import wait_until
+
+from sdk.python.sources import sdk_files
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.pages import ROOT
+from wheelsched.client import AsyncClient, Client
+from wheelsched.client.node_socket import is_listening
+from wheelsched.worker.host import system
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
+
+PATIENCE_S = 120
+WORKER = ("-m", "wheelsched.worker", "tasks:app")
+TASKS = """
+import os, pathlib, time
+from wheelsched.client import Client
+from wheelsched.worker import App
+
+app = App(lease_s=120, grace_s=120, max_jobs=int(os.environ.get("MAX_JOBS", 1000)))
+
+@app.task("echo")
+def echo(job):
+    return job.payload
+
+@app.task("held")
+def held(job):
+    pathlib.Path("started").touch()
+    while not os.path.exists("release"):
+        time.sleep(0.02)
+    with Client() as client:
+        return client.jobs.create("later", 1).job_id
+"""
+# The relay writes between a transaction's read and its write, if SQLite lets it.
+READ_THEN_WRITE = """
+import sqlite3
+from django.db import transaction
+from shop.models import Order
+from shop.views import place_order
+
+with transaction.atomic():
+    Order.objects.count()
+    relay = sqlite3.connect("shop.sqlite3", timeout=0, isolation_level=None)
+    try:
+        relay.execute("BEGIN IMMEDIATE")
+    except sqlite3.OperationalError:
+        pass
+    place_order("ada@example.com")
+"""
+
+
+class Machine:
+    """Runs programs in one folder, each in a process group of its own."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.data_dir = folder / "jobs"
+        self.processes = []
+        (folder / "tasks.py").write_text(TASKS)
+
+    def start(self, *arguments, **variables):
+        environment = {name: value for name, value in os.environ.items() if name != "WHEELSCHED_URL"} | variables
+        log = self.folder / f"log-{len(self.processes)}"
+        with log.open("w") as output:
+            process = subprocess.Popen(
+                [sys.executable, *arguments], cwd=self.folder, env=environment, stdout=output, stderr=output, start_new_session=True
+            )
+        process.log = log
+        self.processes.append(process)
+        return process
+
+    def start_worker(self, *options, **variables):
+        return self.start(*WORKER, "--data-dir", str(self.data_dir), *options, **variables)
+
+    def run(self, *arguments, code=0, **variables):
+        process = self.start(*arguments, **variables)
+        assert process.wait(PATIENCE_S) == code, process.log.read_text()
+        return process.log.read_text()
+
+    def wait_for(self, process, text, count=1):
+        wait_until(lambda: process.poll() is not None or process.log.read_text().count(text) >= count, timeout_s=PATIENCE_S)
+        assert process.poll() is None, process.log.read_text()
+
+    def node(self):
+        wait_until(lambda: is_listening(str(self.data_dir)), timeout_s=PATIENCE_S)
+        return system.identify(int((self.data_dir / ".worker/lock").read_text()))
+
+    def client(self):
+        return Client(data_dir=self.data_dir, enqueue_timeout_s=PATIENCE_S)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    machine = Machine(tmp_path)
+    yield machine
+    system.send_signal(system.process_tree(each.pid for each in machine.processes if each.poll() is None), signal.SIGKILL)
+    for process in machine.processes:
+        process.wait()
+
+
+def wait_gone(process):
+    wait_until(lambda: not system.is_running(process), timeout_s=PATIENCE_S)
+
+
+def echo(client, value):
+    return client.jobs.wait(client.jobs.create("echo", value), timeout_s=PATIENCE_S).result
+
+
+def test_jobs_and_a_producer_survive_the_death_of_the_node_and_of_each_worker(machine):
+    machine.data_dir = machine.folder / ("a path, too long for a socket " * 4)
+    with machine.client() as client:  # It exists before the directory does.
+        workers = [machine.start_worker("--log-level", "debug") for _ in range(2)]
+        kept = [client.jobs.create("later", 0).job_id]
+        for worker in workers:
+            machine.wait_for(worker, "worker_started")
+        # Only the node remains, once a second one has found the lock taken.
+        wait_until(lambda: sum(len(system.children(worker.pid)) for worker in workers) == 1, timeout_s=PATIENCE_S)
+
+        os.kill((node := machine.node()).pid, signal.SIGKILL)
+        wait_gone(node)
+        kept.append(client.jobs.create("later", 1).job_id)
+
+        node = machine.node()
+        owner, other = sorted(workers, key=lambda worker: node.pid not in system.children(worker.pid))
+        owner.kill()
+        wait_gone(node)
+        kept.append(client.jobs.create("later", 2).job_id)
+        assert echo(client, "again") == "again"
+        assert {job.job_id for job in client.jobs.list(queue="later")} == set(kept)
+
+    assert (node := machine.node()).pid in system.children(other.pid)
+    other.kill()
+    wait_gone(node)
+    token = (machine.data_dir / ".worker/token").read_text().strip()
+    assert all(token not in worker.log.read_text() for worker in workers)
+
+
+async def test_the_node_is_private_stops_last_and_its_directory_grows_into_a_cluster(machine):
+    machine.data_dir.mkdir(mode=0o755)
+    worker = machine.start_worker()
+    machine.wait_for(worker, "worker_started")
+    assert [path for path in (machine.data_dir, *machine.data_dir.glob(".worker/*")) if path.stat().st_mode & 0o077] == []
+    url = re.search(r"console: (\S+)/ui/", worker.log.read_text())[1]
+    with pytest.raises(urllib.error.HTTPError, match="401") as rejected:
+        urllib.request.urlopen(f"{url}/v1/jobs")
+    rejected.value.close()
+    with Client(url, token_file=machine.data_dir / ".worker/token") as client:
+        held = client.jobs.create("held")
+    async with AsyncClient(data_dir=machine.data_dir) as client:
+        assert (await client.jobs.get(held.job_id)).queue == "held"
+    assert held.job_id in machine.run("-m", "wheelsched", "jobs", "list", WHEELSCHED_DATA_DIR="jobs")
+    assert "groups" in machine.run("-m", "wheelsched", "backup", "copy", "--data-dir", "jobs")
+
+    wait_until((machine.folder / "started").exists, timeout_s=PATIENCE_S)
+    node = machine.node()
+    os.killpg(worker.pid, signal.SIGINT)
+    machine.wait_for(worker, "worker_stopping")
+    (machine.folder / "release").touch()
+    assert worker.wait(PATIENCE_S) == 0
+    assert not system.is_running(node) and "node_ended" not in worker.log.read_text()
+
+    cluster = ClusterProcesses(
+        machine.folder / "cluster", size=1, settings={"cluster.name": "wheelsched"}, data_dirs={"n1": machine.data_dir}
+    )
+    try:
+        cluster.start()
+        with Client(f"http://127.0.0.1:{cluster.http_ports['n1']}", retries=20) as client:
+            assert client.jobs.get(client.jobs.get(held.job_id).result).queue == "later"
+        assert "is in use by process" in machine.run(*WORKER, "--data-dir", "jobs", code=2)
+    finally:
+        cluster.nodes["n1"].kill()
+    assert "belongs to cluster" in machine.run(*WORKER, "--data-dir", "jobs", code=2)
+
+
+@pytest.mark.parametrize("cause", ["max_jobs", pytest.param("reload", marks=pytest.mark.soak)])
+def test_the_node_outlasts_a_restart_of_its_worker_and_still_stops_with_it(machine, cause):
+    worker = machine.start_worker("--reload") if cause == "reload" else machine.start_worker(MAX_JOBS="1")
+    machine.wait_for(worker, "worker_started")
+    node = machine.node()
+    with machine.client() as client:
+        assert echo(client, 1) == 1
+    if cause == "reload":
+        (machine.folder / "other.py").touch()
+    machine.wait_for(worker, "worker_started", count=2)
+    assert machine.node() == node
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 0
+    assert not system.is_running(node)
+
+
+def test_a_django_project_on_sqlite_needs_only_its_worker(machine):
+    shutil.copytree(ROOT / "docs/examples/django_shop", machine.folder, dirs_exist_ok=True)
+    with (machine.folder / "config/settings.py").open("a") as settings:
+        settings.write('DEBUG = False\nWHEELSCHED = {"DATA_DIR": "jobs"}\n')
+    machine.run("manage.py", "migrate")
+    machine.run("manage.py", "shell", "-c", READ_THEN_WRITE)
+    machine.wait_for(machine.start("manage.py", "wheelsched", "worker", "--queues", "shipping"), "worker_started")
+    with machine.client() as client:
+        wait_until(lambda: list(client.jobs.list(queue="shipping", status="SUCCEEDED")), timeout_s=PATIENCE_S)
+
+
+def test_a_crontab_brings_its_own_node(machine):
+    (machine.folder / "shop.cron").write_text("0 0 1 1 * true\n")
+    worker = machine.start("-m", "wheelsched", "crontab", "shop", "shop.cron", "--zone", "UTC", "--data-dir", "jobs")
+    machine.wait_for(worker, "worker_started")
+    with machine.client() as client:
+        (schedule,) = wait_until(lambda: list(client.schedules.list()), timeout_s=PATIENCE_S)
+        client.schedules.run(schedule.name)
+        wait_until(lambda: list(client.jobs.list(queue="shop", status="SUCCEEDED")), timeout_s=PATIENCE_S)
+
+
+def test_the_light_sdk_names_the_command_that_installs_the_server(machine):
+    for file in sdk_files(ROOT):
+        (copy := machine.folder / file.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+    libraries = os.pathsep.join(path for path in sys.path if path.endswith("site-packages"))
+    assert "pip install" in machine.run("-S", *WORKER, "--data-dir", "jobs", code=2, PYTHONPATH=libraries)
+    assert not machine.data_dir.exists()
