@@ -6,8 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import urllib.error
-import urllib.request
 
 import pytest
 from http_calls import wait_until
@@ -17,6 +15,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.pages import ROOT
 from wheelsched.client import AsyncClient, Client
 from wheelsched.client.node_socket import is_listening
+from wheelsched.core.errors import Unauthenticated
 from wheelsched.worker.host import system
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
@@ -139,7 +138,8 @@ def test_jobs_and_a_producer_survive_the_death_of_the_node_and_of_each_worker(ma
         assert echo(client, "again") == "again"
         assert {job.job_id for job in client.jobs.list(queue="later")} == set(kept)
 
-    assert (node := machine.node()).pid in system.children(other.pid)
+    node = machine.node()
+    assert node.pid in system.children(other.pid)
     other.kill()
     wait_gone(node)
     token = (machine.data_dir / ".worker/token").read_text().strip()
@@ -152,9 +152,8 @@ async def test_the_node_is_private_stops_last_and_its_directory_grows_into_a_clu
     machine.wait_for(worker, "worker_started")
     assert [path for path in (machine.data_dir, *machine.data_dir.glob(".worker/*")) if path.stat().st_mode & 0o077] == []
     url = re.search(r"console: (\S+)/ui/", worker.log.read_text())[1]
-    with pytest.raises(urllib.error.HTTPError, match="401") as rejected:
-        urllib.request.urlopen(f"{url}/v1/jobs")
-    rejected.value.close()
+    with Client(url) as client, pytest.raises(Unauthenticated):
+        client.jobs.create("held")
     with Client(url, token_file=machine.data_dir / ".worker/token") as client:
         held = client.jobs.create("held")
     async with AsyncClient(data_dir=machine.data_dir) as client:
