@@ -36,7 +36,7 @@ const COPY = defineAction("copy-job", {
     return { job, payload, isCelery, lacksArguments: isCelery && !job.payload.args };
   },
   fields: ({ job, payload, isCelery }) => ({
-    ...jobFields({ queue: job.queue, task: job.labels.task, priority: job.priority, payload, hasPayload: job.target.body == null }),
+    ...jobFields({ ...job, task: job.labels.task, payload, hasPayload: job.target.body == null }),
     delay_s: DELAY,
     // A Celery job's key is its task id, which the copy does not share.
     job_key: { label: "Job key", value: job.job_key, placeholder: "None", when: () => !isCelery },
@@ -47,18 +47,18 @@ const COPY = defineAction("copy-job", {
     ${lacksArguments && html`<p class="notice warn">The original's arguments are not plain JSON, so you must type them again.</p>`}
     ${fields("job_key")}
     <p class="muted">
-      The copy keeps the target, labels, retry policy and timeout.
+      The copy keeps the target, labels, retry policy, timeout and retention.
       ${isCelery && " It gets its own Celery task id, and continues no chain, group or chord."}
       ${job.parent && " It is not a child of the original's parent."}
     </p>
     ${fields("discard")}
   `,
-  async submit(values, { send, subject: { job, payload, isCelery, lacksArguments } }) {
+  async submit(values, { send, subject: { job, payload, isCelery, lacksArguments }, changed }) {
     if (lacksArguments && values.payload === payload) throw fieldError("payload", 'Add the task\'s "args" or "kwargs" to the payload.');
     const { job_id } = await createJob(send, values, {
       labels: { ...job.labels, ...(isCelery && { retry: undefined }) },
       target: { ...job.target, timeout_s: undefined },
-      retry: { ...job.retry, ...(job.retry.for_s != null && { max_attempts: undefined }) },
+      ...(!changed("delays_s") && { retry: { ...job.retry, ...(job.retry.for_s != null && { max_attempts: undefined }) } }),
       timeout_s: job.timeout_s,
     });
     return { text: values.discard ? await discardOriginal(send, job) : "Enqueued the copy.", next: `jobs/${job_id}` };

@@ -85,7 +85,8 @@ const shown = new WeakSet(); // the drafts whose forms are on the screen
 async function run(draft) {
   const { hash } = location;
   const { failures, action } = draft;
-  const dialog = shown.has(draft) || action.isImmediate ? state.dialog : null;
+  // The dialog of this draft, or the one that has its button. A dialog behind a form on the page is waiting for a login.
+  const dialog = state.isLocked ? null : state.dialog;
   const result = await draft.submit();
   const isHere = location.hash === hash && state.dialog === dialog;
   if (result) {

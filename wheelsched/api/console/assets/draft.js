@@ -22,8 +22,8 @@ export const ACTIONS = new Map();
  * - `body(draft, fields)`: says what will happen. `fields(...names)` shows those fields, or all of them.
  * - `submit(values, { send, subject, preview, changed, earlier, redraw })`: makes the change, with the `send` of `changes.js`. It returns what
  *   happened, as text or as `{ text, next }` with the page to open, or nothing to keep the dialog open. `earlier` lists the values of the
- *   tries whose outcome is unknown.
- * - `isEdit`: the form edits stored values. They are loaded again before saving, and `changed(...names)` tells which the user has changed.
+ *   tries whose outcome is unknown, and `changed(...names)` tells whether one of those fields differs from the subject.
+ * - `isEdit`: the form edits stored values. They are loaded again before saving, to find other people's changes.
  * - `isImmediate`: the button acts without asking.
  * - `repeatRisk(texts)`: returns a warning if repeating the change is not safe.
  * - `buttons(draft)` and `onClose(draft)`: further buttons, and what to do when the dialog closes.
@@ -140,12 +140,11 @@ export class Draft {
     const { action, change } = this;
     const identity = { ...currentIdentity(), tenant: this.#tenant };
     let values = this.#parse(this.shownNames);
-    let names = [];
     if (action.isEdit) {
       await this.#reload(values);
       values = this.#parse(this.shownNames);
-      names = this.shownNames.filter((name) => !this.#isSame(name, this.texts[name], this.#storedTexts[name]));
     }
+    const names = Object.keys(this.edits).filter((name) => name in values && !this.#isSame(name, this.edits[name], this.#storedTexts[name]));
     const edits = { ...this.edits };
     const earlier = [...this.#earlier];
     let result = change.isUnknown ? "Saved. These values had been stored already." : "Nothing was changed, because these are the stored values.";

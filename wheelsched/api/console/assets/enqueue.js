@@ -4,7 +4,7 @@ import { ActionButton } from "./dialogs.js";
 import { createdEarlier, defineAction } from "./draft.js";
 import { count } from "./format.js";
 import { durationField } from "./inputs.js";
-import { JobFields, checkTask, jobFields, withTask } from "./job-fields.js";
+import { JobFields, checkTask, jobFields, optionsOf, withTask } from "./job-fields.js";
 import { objectText } from "./json-text.js";
 import { html } from "./parts.js";
 
@@ -23,7 +23,7 @@ export async function createJob(send, values, { labels, ...rest }) {
   const { queue, task, priority, payload, delay_s, job_key } = values;
   const job = { queue, priority, labels: withTask(labels, task), delay_s: delay_s ?? undefined, job_key: job_key || undefined, ...rest };
   try {
-    return await send("POST", "jobs", objectText({ payload }, job));
+    return await send("POST", "jobs", objectText({ payload }, { ...optionsOf(values), ...job }));
   } catch (error) {
     throw error.code === "idempotency-key-reused" ? createdEarlier("a job", error.job_id ? `jobs/${error.job_id}` : "jobs") : error;
   }

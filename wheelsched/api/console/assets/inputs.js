@@ -8,11 +8,21 @@ export const durationField = (seconds) => ({ value: durationInput(seconds), pars
 export const numberField = (value) => ({ value: String(value ?? ""), inputmode: "decimal", parse: parseNumber });
 export const instantField = (instant) => ({ type: "datetime-local", required: true, value: toInput(instant), parse: fromInput });
 
+export const delaysField = (delays) => ({ value: delays?.map(durationInput).join(", "), parse: parseDelays });
+
 export const priorityField = (value = "default") => ({
   label: "Priority",
   value,
   options: { critical: "Critical", default: "Default", bulk: "Bulk" },
 });
+
+/** Returns the seconds of each duration in a list such as "1m, 10m, 1h", or null if it is blank. */
+function parseDelays(text) {
+  const delays = text.split(",").map(parseDuration).filter((seconds) => seconds !== null);
+  // "1m 10m 1h" would be one delay of 71 minutes.
+  if (/[a-z]\s+\d|\d\s+\d/.test(text)) throw new Error("Put a comma between the delays, as in 1m, 10m, 1h30m.");
+  return delays.length ? delays : null;
+}
 
 function parseNumber(text) {
   if (!text.trim()) return null;

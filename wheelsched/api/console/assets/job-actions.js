@@ -4,10 +4,11 @@ import { get, state } from "./api.js";
 import { BulkButton, VERBS } from "./bulk.js";
 import { CopyJobButton } from "./copy.js";
 import { ActionButton } from "./dialogs.js";
-import { defineAction } from "./draft.js";
+import { defineAction, fieldError } from "./draft.js";
 import { CancelFlowButton } from "./flow-actions.js";
 import { fromInput, relative, secondsBetween, time, viewerZone } from "./format.js";
-import { instantField } from "./inputs.js";
+import { instantField, priorityField } from "./inputs.js";
+import { OPTIONS, optionFields, optionsOf } from "./job-fields.js";
 import { waitsForChildren } from "./pages/jobs.js";
 import { Time, html } from "./parts.js";
 
@@ -17,10 +18,12 @@ export function JobActions({ job }) {
   const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren(job));
   const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
   const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
+  const isChangeable = ["SCHEDULED", "QUEUED"].includes(status) && !waitsForChildren(job);
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
   return html`
     ${job.close_by && html`<${ActionButton} action=${CLOSE} subject=${job}>Close…<//>`}
-    ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${ActionButton} action=${RESCHEDULE} subject=${job}>Reschedule…<//>`}
+    ${isChangeable && html`<${ActionButton} action=${EDIT} subject=${job}>Edit…<//>`}
+    ${isChangeable && html`<${ActionButton} action=${RESCHEDULE} subject=${job}>Reschedule…<//>`}
     ${job.tasks && status === "DEAD" && html`<${CancelFlowButton} flow=${job} />`}
     <${CopyJobButton} job=${job} />
     ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
@@ -36,6 +39,23 @@ const CLOSE = defineAction("close-parent", {
 });
 
 const loadJob = ({ job_id }) => get(`jobs/${job_id}`);
+
+const EDIT = defineAction("edit-job", {
+  needs: "produce",
+  isEdit: true,
+  title: "Edit the job",
+  verb: "Save job",
+  load: loadJob,
+  fields: (job) => ({ priority: priorityField(job.priority), ...optionFields(job) }),
+  body: (_, fields) => html`<p>A job can be changed until it starts.</p><div class="fields">${fields()}</div>`,
+  async submit(values, { send, subject: { job_id, version }, changed }) {
+    const cleared = OPTIONS.find((name) => changed(name) && values[name] === null);
+    if (cleared) throw fieldError(cleared, "A job cannot go back to the default. Type the value that it should have.");
+    const priority = changed("priority") ? values.priority : undefined;
+    await send("PATCH", `jobs/${job_id}`, { priority, ...optionsOf(values, changed) }, { version });
+    return "Saved the job.";
+  },
+});
 
 function whenText({ texts }) {
   const runAt = fromInput(texts.run_at);

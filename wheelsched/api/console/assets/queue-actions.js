@@ -4,9 +4,11 @@ import { get, isGone } from "./api.js";
 import { ActionButton, ActionForm } from "./dialogs.js";
 import { defineAction } from "./draft.js";
 import { count, sum } from "./format.js";
-import { durationField, numberField, parseJson } from "./inputs.js";
+import { delaysField, durationField, numberField, parseJson } from "./inputs.js";
 import { FIELDS } from "./pages/queue_fields.js";
 import { html } from "./parts.js";
+
+const JITTERS = { "": "Only with a backoff", true: "Wait a random part of the delay", false: "Wait the exact delay" };
 
 const DELETE = defineAction("delete-queue", {
   needs: "operate",
@@ -36,10 +38,12 @@ function declaredField({ name, title, options, placeholder, nullable, duration, 
 
 /** Returns the fields. Each is named by its setting's path in a request, as in `retry/for_s`. */
 function settingFields({ settings }) {
-  const retry = (label, name, kind, placeholder) => [
+  const retry = (label, name, kind, placeholder, rest) => [
     `retry/${name}`,
-    { label, ...kind(settings.retry?.[name]), placeholder, hint: `retry.${name}, for jobs without a policy` },
+    { label, ...kind(settings.retry?.[name]), placeholder, hint: `retry.${name}, for jobs without a policy`, ...rest },
   ];
+  const growing = { when: (texts) => !texts["retry/delays_s"].trim() };
+  const jitterField = (value) => ({ value: String(value ?? ""), options: JITTERS, parse: parseJson });
   const weight = ([priority, value]) => [`weights/${priority}`, { label: `Weight of ${priority}`, ...numberField(value), required: true }];
   const rewrites = {
     label: "Callback rewrites",
@@ -51,10 +55,13 @@ function settingFields({ settings }) {
   };
   return Object.fromEntries([
     ...FIELDS.map((declared) => [declared.name, declaredField(declared, settings)]),
-    retry("Attempts", "max_attempts", numberField, "6"),
+    retry("Attempts", "max_attempts", numberField, settings.retry?.delays_s ? String(settings.retry.delays_s.length + 1) : "6"),
     retry("Or retry for", "for_s", durationField, "No period"),
-    retry("First backoff", "initial_backoff_s", durationField, "10s"),
-    retry("Longest backoff", "max_backoff_s", durationField, "10m"),
+    retry("Retry delays", "delays_s", delaysField, "A growing backoff", { hint: "retry.delays_s, such as 1m, 10m, 1h" }),
+    retry("First backoff", "initial_backoff_s", durationField, "10s", growing),
+    retry("Longest backoff", "max_backoff_s", durationField, "10m", growing),
+    retry("Backoff factor", "factor", numberField, "2", growing),
+    retry("Jitter", "jitter", jitterField),
     ...Object.entries(settings.weights).map(weight),
     ["callback_rewrites", rewrites],
   ]);
@@ -70,7 +77,9 @@ const SAVE = defineAction("edit-queue", {
   body: ({ shownNames }, fields) => html`<div class="fields three">${fields(...shownNames.slice(0, -1))}</div>${fields("callback_rewrites")}`,
   async submit(values, { send, subject: { name }, changed }) {
     const changes = {};
-    for (const [path, value] of Object.entries(values).filter(([each]) => changed(each))) {
+    // New delays replace the whole policy, so the rest of it must be sent with them.
+    const isSent = ([path, value]) => changed(path) || (changed("retry/delays_s") && path.startsWith("retry/") && value !== null);
+    for (const [path, value] of Object.entries(values).filter(isSent)) {
       const [setting, part] = path.split("/");
       changes[setting] = part ? { ...changes[setting], [part]: value } : value;
     }

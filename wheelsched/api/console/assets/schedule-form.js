@@ -5,7 +5,7 @@ import { ActionButton } from "./dialogs.js";
 import { createdEarlier, defineAction, fieldError } from "./draft.js";
 import { viewerZone } from "./format.js";
 import { durationField, trimmed } from "./inputs.js";
-import { JobFields, checkTask, jobFields, withTask } from "./job-fields.js";
+import { JobFields, OPTIONS, checkTask, jobFields, optionsOf, withTask } from "./job-fields.js";
 import { indented, members, objectText } from "./json-text.js";
 import { Time, html } from "./parts.js";
 
@@ -87,7 +87,7 @@ const CREATE = defineAction("create-schedule", {
     for (const tried of earlier.map((each) => each.name).filter((each) => each !== name)) {
       if (!(await isGone(`schedules/${tried}`))) throw createdEarlier(`the schedule ${tried}`, `schedules/${tried}`);
     }
-    const job_template = objectText({ payload }, { queue, priority, labels: withTask({}, task) });
+    const job_template = objectText({ payload }, { queue, priority, labels: withTask({}, task), ...optionsOf(values) });
     const body = objectText({ job_template }, { name, ...timingOf(values), overlap, missed_runs: { policy: missed_runs } });
     await send("POST", "schedules", body).catch((error) => {
       if (error.code === "idempotency-key-reused") throw createdEarlier(`the schedule ${name}`, `schedules/${name}`);
@@ -114,8 +114,9 @@ const EDIT = defineAction("edit-schedule", {
       queue,
       priority,
       ...(changed("task") && { labels: withTask(schedule.job_template.labels, task) }),
+      ...optionsOf(values, changed),
     });
-    const body = objectText(changed("queue", "task", "priority", "payload") ? { job_template } : {}, {
+    const body = objectText(changed("queue", "task", "priority", "payload", ...OPTIONS) ? { job_template } : {}, {
       ...(changed(...TIMING) && timingOf(values)),
       ...(changed("overlap") && { overlap }),
       ...(changed("missed_runs") && { missed_runs: { ...schedule.missed_runs, policy: missed_runs } }),

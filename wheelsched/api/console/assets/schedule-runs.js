@@ -15,7 +15,7 @@ const load = ({ name }) => get(`schedules/${name}`);
 const RUN_OVERLAPS = {
   forbid: "The schedule forbids overlapping runs, so this is rejected if a run is active.",
   replace: "If a run is active, it is cancelled, because this schedule replaces its old run.",
-  buffer_one: "If a run is active, this one waits for it. It is skipped if another is waiting already.",
+  buffer_one: "If a run is active, this one waits for it. It is rejected if another is waiting already.",
 };
 
 /** Returns the ids of the schedule's runs that have fired and not finished, up to one page of them. */
@@ -41,17 +41,13 @@ const RUN = defineAction("run-schedule", {
     }
   `,
   async submit(_, { send, subject: { name, overlap, active } }) {
-    const run = await send("POST", `schedules/${name}/runs`, {}).catch((error) => {
-      if (error.code === "concurrency-limit") error.message = "A run is still active, and the schedule forbids overlapping runs. Wait for it, or cancel it.";
-      throw error;
-    });
-    if (run.status === "SKIPPED") return `The run of ${name} was skipped, so nothing started.`;
+    const run = await send("POST", `schedules/${name}/runs`, {});
     if (run.status === "SCHEDULED" && overlap === "buffer_one") return `Created a run of ${name}, which waits until no other is active.`;
     const others = overlap === "replace" ? await Promise.all(active.map((id) => get(`jobs/${id}`).catch(() => ({})))) : [];
-    const counted = (wanted) => others.filter(({ status }) => status === wanted).length;
-    const cancelled = counted("CANCELLED") ? ` Cancelled ${count(counted("CANCELLED"), "earlier run")}.` : "";
-    const stopping = counted("CANCEL_REQUESTED") ? ` Asked ${count(counted("CANCEL_REQUESTED"), "earlier run")} to stop.` : "";
-    return `Started a run of ${name}.${cancelled}${stopping}`;
+    const counted = (...wanted) => others.filter(({ status }) => wanted.includes(status)).length;
+    const [ended, stopping] = [counted("CANCELLED", "SKIPPED"), counted("CANCEL_REQUESTED")];
+    const replaced = [ended && `Cancelled ${count(ended, "earlier run")}.`, stopping && `Asked ${count(stopping, "earlier run")} to stop.`];
+    return [`Started a run of ${name}.`, ...replaced].filter(Boolean).join(" ");
   },
 });
 
