@@ -45,7 +45,7 @@ def _was_closed_early(context: ApplyContext, job: JobState) -> bool:
 
 
 def _revive(context: ApplyContext, job: JobState) -> None:
-    if refuse_cancelled_work(context, job) is not None:
+    if refuse_cancelled_work(context.txn, job) is not None:
         return
     after = replace(context.waiting_again(job, job.fire_at_ms), key_at_ms=job.key_at_ms)
     run, member = job.run, job
