@@ -1,5 +1,5 @@
 // Runs each row of the tables in docs/bullmq.md on BullMQ and on wheelsched, and compares which jobs ran.
-// The options come from the page's own cells, and `withRetries` and `putScheduler` from its code blocks.
+// The options come from the page's own cells, and `putScheduler` from its code block.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -10,7 +10,6 @@ import { after, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { FatalError, IdempotencyKeyReusedError, Snooze, Worker } from "wheelsched";
 import { client } from "./client.mjs";
-import { withRetries } from "./retries.mjs";
 import { putScheduler } from "./schedulers.mjs";
 
 const bullmqPath = createRequire(`${process.env.PEERS}/`).resolve("bullmq");
@@ -120,7 +119,7 @@ class Ours extends TestQueue {
     }
   }
 
-  work(handler = () => {}, options = { concurrency: 1 }, wrap = withRetries) {
+  work(handler = () => {}, options = { concurrency: 1 }, wrap = (run) => run) {
     const run = wrap((job) => {
       this.runs.push({ name: job.name, data: job.payload, attempt: job.attempt });
       return handler(job);
@@ -269,11 +268,10 @@ describe("the guide", { concurrency: 8 }, () => {
     });
   }
 
-  for (const [theirs, ours, handler] of rowsOf("Attempts")) {
-    const wrap = evaluate(`(handler) => ${codeIn(handler)}`, { withRetries });
+  for (const [theirs, ours] of rowsOf("Attempts")) {
     compare(theirs, [...caseOf(ATTEMPTS, theirs), 1], async (queue) => {
       await queue.add(null, optionsIn(queue.isOurs ? ours : theirs));
-      queue.work(() => Promise.reject(new Error("declined")), undefined, wrap);
+      queue.work(() => Promise.reject(new Error("declined")));
       await queue.drain({ hurry: true });
       return [queue.runs.map((run) => run.attempt), queue.delaysS, await queue.failedCount()];
     });
@@ -281,8 +279,8 @@ describe("the guide", { concurrency: 8 }, () => {
 
   const [oneAttempt, threeAttempts] = rowsOf("Attempts").map((row) => (queue) => optionsIn(row[queue.isOurs ? 1 : 0]));
 
-  compare("a crash does not use up a single attempt", [["mail"], 0], async (queue) => {
-    await queue.add("mail", oneAttempt(queue));
+  compare("the guide's policy for crashes runs a job again, as BullMQ does with a single attempt", [["mail"], 0], async (queue) => {
+    await queue.add("mail", queue.isOurs ? evaluate(`{ ${/give it\s+`(retry: .*?)`/.exec(page)[1]} }`) : oneAttempt(queue));
     const [code] = await once(spawn(process.execPath, ["-e", queue.crashingWorker], { stdio: "inherit" }), "exit");
     assert.equal(code, 3);
     queue.work();
@@ -382,7 +380,7 @@ describe("the guide", { concurrency: 8 }, () => {
     return queue.drain();
   });
 
-  test("a timeout runs a job with one attempt again, unless its handler succeeds late", { timeout: 180_000 }, async () => {
+  test("a timeout uses an attempt, unless its handler succeeds late", { timeout: 180_000 }, async () => {
     const queue = new Ours();
     const options = { retry: { maxAttempts: 2, initialBackoffS: 0.1 }, timeoutS: 3 };
     const jobs = [await queue.add("fails late", options), await queue.add("succeeds late", options)];

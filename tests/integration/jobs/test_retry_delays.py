@@ -1,6 +1,7 @@
 """`retry.delays_s`, `retry.factor` and `retry.jitter`, from the request to the time of each retry."""
 
-from datetime import timedelta
+import asyncio
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -224,3 +225,23 @@ async def test_every_node_rejects_the_new_fields_until_format_8():
             ):
                 with pytest.raises(Unavailable, match="delays_s, factor or jitter"):
                     await cluster.call(node_id, method, path, body)
+
+
+@pytest.mark.virtual_time
+async def test_a_queues_list_holds_on_every_node_and_under_a_new_leader():
+    async with open_test_cluster(cluster={"group_count": 4}) as cluster:
+        await cluster.wait_for_format()
+        paths = [f"/v1/jobs/{(await cluster.call(1, 'POST', '/v1/jobs', {'queue': 'q'}))['job_id']}" for _ in range(8)]
+        await cluster.call(2, "PATCH", "/v1/queues/q", {"retry": {"delays_s": [900, 7200]}})
+        node_id, *_ = cluster.others(old_leader := cluster.leader_of(1))
+        for delay_s in (900, 7200):
+            for _ in paths:
+                (job,) = (await cluster.call(node_id, "POST", "/v1/queues/q:claim", {"wait_s": 10}))["jobs"]
+                await cluster.call(node_id, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "retryable_failure"})
+            cluster.isolate(old_leader)
+            await asyncio.sleep(5)
+            for path in paths:
+                job = await cluster.call(node_id, "GET", path)
+                waits = datetime.fromisoformat(job["next_attempt_at"]) - datetime.fromisoformat(job["updated_at"])
+                assert round(waits.total_seconds()) == delay_s
+                await cluster.call(node_id, "POST", f"{path}:run")

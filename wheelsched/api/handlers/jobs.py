@@ -178,7 +178,7 @@ async def patch(node: Node, request: Request) -> Response:
         record = await record_of(node, request, job_id)
         check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
-    if model.retry:
+    if model.retry and model.retry != job_schemas.Retry():
         command = _with_retry_changes(command, model.retry, (await record_of(node, request, job_id)).spec)
     if command.payload_ref:
         await blob_ref_checks.check_ref(node, request, command.payload_ref)
