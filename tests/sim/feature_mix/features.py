@@ -521,7 +521,10 @@ class DefaultRules(Feature):
     @action(1)
     async def change_policy(self) -> None:
         self.max_attempts = self.rng.choice((1, 2, 4))
-        await self.story.call("PUT", "/v1/queues/defaults", {"retry": RETRY | {"max_attempts": self.max_attempts}})
+        retry = RETRY | {"max_attempts": self.max_attempts}
+        if self.max_attempts == 4 and self.story.has_format(8):
+            retry = {"delays_s": [0, 0, 0]}
+        await self.story.call("PUT", "/v1/queues/defaults", {"retry": retry})
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         if job["queue"] != "defaults":
