@@ -203,6 +203,7 @@ def test_a_repeated_key_in_another_kind_of_object_does_no_harm() -> None:
         (CRONJOB.replace("backup", '"{{ .Release.Name }}-backup"'), "helm template", ()),
         (CRONJOB.replace("shop:1", '"shop:{{ .Values.tag }}"'), "helm template", ("backup",)),
         (CRONJOB.replace("CronJob", "CronWorkflow"), "kind 'CronWorkflow' has a schedule", ()),
+        (json.dumps({"kind": "list", "items": [an_object("a")]}), "kind 'list' has a schedule", ()),
         ("cronjob:\n  schedule: 5 3 * * *\n", "it has no kind", ()),
     ],
     ids=lambda value: value[-30:] if isinstance(value, str) else None,

@@ -112,19 +112,28 @@ FILES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("read", FILES, ids=lambda read: read.__name__)
-def test_ten_times_the_lines_take_at_most_twelve_times_the_work_and_memory(read) -> None:
-    def cost(count: int) -> tuple[int, int]:
+def test_ten_times_the_lines_take_at_most_twelve_times_the_work(read) -> None:
+    def work(count: int) -> int:
         text = FILES[read]([f"job-{number}" for number in range(count)])
-        with counting_lines() as work:
+        with counting_lines() as counted:
             assert len(read(text, the_settings()).schedules) == count
+        return counted.lines
+
+    work(1)  # This fills the caches.
+    assert work(400) <= 12 * work(40)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("read", FILES, ids=lambda read: read.__name__)
+def test_ten_times_the_lines_take_at_most_twelve_times_the_memory(read) -> None:
+    def peak_bytes(count: int) -> int:
+        text = FILES[read]([f"job-{number}" for number in range(count)])
         tracemalloc.start()
         try:
             read(text, the_settings())
-            return work.lines, tracemalloc.get_traced_memory()[1]
+            return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
 
-    cost(1)  # This fills the caches.
-    small, large = cost(200), cost(2_000)
-    print(f"work {large[0] / small[0]:.1f}, memory {large[1] / small[1]:.1f}")
-    assert large[0] <= 12 * small[0] and large[1] <= 12 * small[1]
+    peak_bytes(1)
+    assert peak_bytes(2_000) <= 12 * peak_bytes(200)

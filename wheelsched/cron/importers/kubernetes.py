@@ -78,8 +78,10 @@ def _skip(collector: ImportPlanBuilder, manifest: KubernetesObject, top: JsonFie
         raise ImportEntryRejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
         )
-    spec = top.get("spec")
-    if isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"}:
+    # A list with a misspelt kind has its CronJobs in `items`.
+    items = top.get("items")
+    specs = [one.get("spec") for one in (top.value, *(items if isinstance(items, list) else ())) if isinstance(one, dict)]
+    if any(isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"} for spec in specs):
         raise ImportEntryRejected(
             f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually"
         )
