@@ -114,7 +114,7 @@ async def test_progress_is_a_bar_and_slots_read_the_same_everywhere(node: TestNo
 async def test_a_failed_step_of_a_flow_has_one_problem_and_one_redrive_button(node: TestNode, page: Page) -> None:
     flow = await node.client.jobs.create("checkout", tasks={"charge": {}})
     await work(node, "charge", "fatal_failure", error="declined")
-    user = await visit(page, node, "", "1 problem", "Died, last hour 1")
+    user = await visit(page, node, "", "1 problem and 2 dead letters")
     await user.follow("Dead letters")
     await expect(page.get_by_role("button", name="Redrive…")).to_have_count(1)
     await user.press("Redrive…")

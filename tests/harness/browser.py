@@ -16,6 +16,8 @@ from wheelsched.testing import TestNode
 # The headless shell has the same engine, but does not draw a browser's window around each page.
 _PROGRAMS: Final = ("chromium-headless-shell", "chromium", "google-chrome")
 CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or next(filter(None, map(shutil.which, _PROGRAMS)), None)
+# The path of a Firefox to use instead. CI does not set it.
+FIREFOX: Final = os.environ.get("WHEELSCHED_FIREFOX")
 # These save processes and frames.
 _FLAGS: Final = (
     "--disable-gpu",
@@ -48,8 +50,13 @@ NINE_O_ONE: Final = "2027-03-24T08:01:05Z"
 @asynccontextmanager
 async def open_browser() -> AsyncIterator[Browser]:
     expect.set_options(timeout=PATIENCE_MS)
-    async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM, args=list(_FLAGS)) as browser:
-        yield browser
+    async with async_playwright() as playwright:
+        if FIREFOX:  # This channel drives an unpatched Firefox over WebDriver BiDi.
+            launch = playwright.firefox.launch(executable_path=FIREFOX, channel="moz-firefox")
+        else:
+            launch = playwright.chromium.launch(executable_path=CHROMIUM, args=list(_FLAGS))
+        async with await launch as browser:
+            yield browser
 
 
 @asynccontextmanager

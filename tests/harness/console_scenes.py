@@ -152,3 +152,14 @@ async def long_jobs(node: TestNode) -> dict[str, tuple[str, str]]:
     await work(node, "photos", most=3)
     await work(node, "photos", "fatal_failure", most=1, error="not an image")
     return {"job-log": (f"jobs/{job.job_id}", "38 lines dropped"), "parent": (f"jobs/{parent.job_id}", "not an image")}
+
+
+async def answer_callbacks(node: TestNode, result: CircuitBreakerCallOutcome, error: str = "") -> None:
+    """Act as the executor, and end every callback that may start with `result`. A rejected call (`ALIVE`) fails fatally."""
+    outcomes = {CircuitBreakerCallOutcome.SUCCESS: Outcome.SUCCEEDED, CircuitBreakerCallOutcome.ALIVE: Outcome.FATAL_FAILURE}
+    end = (outcomes.get(result, Outcome.RETRYABLE_FAILURE), json.dumps(error).encode() if error else b"", b"", -1, result)
+    inner = node.node
+    service = CallbackExecutorSession(inner, inner.dispatcher.callbacks, inner.metrics, lambda _: None)
+    while jobs := await service.claim(jobs_max=1, wait_ms=0, worker="executor"):
+        state = jobs[0].state
+        await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end, error.partition(":")[0], error)])

@@ -111,6 +111,7 @@ class FakeServer:
         app.router.add_post("/v1/queues/{queue}:claim", self._claim)
         app.router.add_post("/v1/claims", self._claim)
         app.router.add_post("/v1/claims:abandon", self._ready)
+        app.router.add_post("/v1/workers:stopped", self._ready)
         app.router.add_post("/v1/queues/{queue}/dead-letters:redrive", self._redrive_all)
         app.router.add_get("/v1/queues/{queue}", self._queue)
         app.router.add_post("/v1/attempts:heartbeat", self._heartbeats)

@@ -107,6 +107,7 @@ from wheelsched.core.schemas.diagnostics import (
     TaskPage,
     Waiting,
     WorkerPage,
+    WorkerStop,
 )
 from wheelsched.core.schemas.enums import EventTypeName, StatusName, TargetStateName
 from wheelsched.core.schemas.events import EventPage, SinkInfo, SinkPage, SinkPut
@@ -350,6 +351,8 @@ _AUDIT: Final = (
     RouteParameter("actor", _STRING, "Only changes made with this token (by name or id), or by this person."),
     RouteParameter("action", _STRING, "Only changes made through the endpoint with this `operationId`."),
 )
+_TARGET_FAILING: Final = RouteParameter("failing", {"type": "boolean", "default": False}, "Only targets whose latest calls have failed.")
+_SAMPLE: Final = RouteParameter("sample", {"type": "integer", "minimum": 1, "maximum": 20_000}, "Group only this many of the newest jobs.")
 _ALL_TENANTS: Final = RouteParameter("all_tenants", {"type": "boolean", "default": False}, "Cover all tenants. Needs a cluster token.")
 _TENANTS: Final = (
     RouteParameter("search", {"type": "string", "maxLength": limits.NAME_LENGTH_MAX}, "Only tenants whose names contain this."),
@@ -596,7 +599,7 @@ ROUTES: Final = (
     Route(method="GET", path="/v1/dead-letters", scope=_READ, check_queue_scope=token_queue_scope.check_queue_parameter,
           handler=diagnostics.dead_letter_groups, tag="queues", operation_id="queues_dead_letter_groups",
           summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
-          responses={200: DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True,
+          responses={200: DeadLetterSummary}, query=(_JOB_FILTER[0], _SAMPLE), is_long=True,
           description="Jobs are grouped by queue, task, source and their error's first line, ignoring ids. The largest group "
                       "comes first. To redrive or discard a group, use its `error_group` in a bulk action's filter."),
     Route(method="GET", path="/v1/overview", scope=_READ,
@@ -608,7 +611,7 @@ ROUTES: Final = (
     Route(method="GET", path="/v1/workers", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
           handler=diagnostics.list_workers, tag="queues", operation_id="queues_list_workers",
           summary="List the named workers that were seen in the last 10 minutes.",
-          responses={200: WorkerPage}, query=_PAGING, is_long=True,
+          responses={200: WorkerPage}, query=_JOB_FILTER[:1] + _PAGING, is_long=True,
           description="Covers the workers that sent a `worker` name in a claim or that hold a lease, ordered by name. After a node "
                       "restarts, its idle workers reappear with their next claim."),
     Route(method="GET", path="/v1/tasks", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
@@ -695,6 +698,10 @@ ROUTES: Final = (
           summary="Give up a claim whose response will not be used.", body=ClaimAbandonment, responses={200: AbandonedClaim},
           errors=(413, 415),
           description="The claim's jobs return to their queues without using an attempt. Any node accepts this, and it is safe to repeat."),
+    Route(method="POST", path="/v1/workers:stopped", scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
+          handler=claims.note_stop, tag="claims", operation_id="claims_note_stop",
+          summary="Report that a worker has stopped.", body=WorkerStop, responses={204: None}, errors=(413, 415),
+          description="This only marks the worker in `GET /v1/workers`, until it claims again. Any node accepts it."),
     Route(method="POST", path="/v1/attempts/{lease_token}:heartbeat", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.heartbeat, tag="attempts", operation_id="attempts_heartbeat", lane=RequestCategory.HEARTBEATS,
           summary="Send a heartbeat to extend a lease.", body=Heartbeat, body_optional=True, responses={200: HeartbeatInfo},
@@ -907,7 +914,7 @@ ROUTES: Final = (
     Route(method="GET", path="/v1/targets", scope=_READ,
           handler=callbacks.list_targets, tag="callbacks", operation_id="callbacks_list_targets",
           summary="List callback targets with their circuit breaker states and waiting jobs.", responses={200: TargetPage},
-          query=(_TARGET_STATE, *_PAGING),
+          query=(_TARGET_STATE, _TARGET_FAILING, *_PAGING),
           description="A target is a scheme, host and port that callbacks are sent to. The list combines all nodes, and shows each "
                       "target's worst state."),
     Route(method="POST", path="/v1/targets:reset", scope=_OPERATE,

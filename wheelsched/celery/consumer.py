@@ -20,8 +20,9 @@ from wheelsched.celery.compatibility import UnsupportedFeature
 from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.leases import Delivery, Leases
 from wheelsched.celery.messages import Message, describe_failure
-from wheelsched.celery.polling import Claim, Claimer, Inbox, control_subscriptions
+from wheelsched.celery.polling import Claim, Claimer, Inbox, call_outside_hub, control_subscriptions
 from wheelsched.client import blobs
+from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.core.names import valid_name
@@ -79,6 +80,7 @@ class JobConsumer:
         self._prefetch_count = 0
         self._room_changed = threading.Condition()
         self._claimer: Claimer | None = None
+        self._claimed_as = ""  # the name in its claims, once it has made one
         self._awaited: list[Callable[[], bool]] = []  # what claimers are waiting for; waking one in vain costs two thread switches
         self._last_tag: str | None = None  # the last message of a claim that has emptied its queues
 
@@ -127,11 +129,12 @@ class JobConsumer:
     def _start_claims(self) -> None:
         if self._claimer is None and self._callbacks:
             names = {valid_name(queue): queue for queue in (sorted(self._callbacks) if self._order == "sorted" else self._callbacks)}
+            self._claimed_as = valid_name(self._worker.name.replace("@", ".") if self._worker else f"{socket.gethostname()}-{os.getpid()}")
             self._claimer = Claimer(
                 self._broker,
                 list(names),
                 is_ordered=self._order in ("priority", "sorted"),
-                worker=valid_name(self._worker.name.replace("@", ".") if self._worker else f"{socket.gethostname()}-{os.getpid()}"),
+                worker=self._claimed_as,
                 wait_for_room=self._wait_for_room,
                 on_jobs=partial(self._on_jobs, names),
             )
@@ -331,3 +334,9 @@ class JobConsumer:
         self._restart_claims()
         self.release_waiting()
         self.leases.close()
+        if self._worker and self._claimed_as:
+            call_outside_hub(self._report_stop)
+
+    def _report_stop(self) -> None:
+        with self._broker.new_client() as client:
+            finished(client._noun._transport.report_stop(self._claimed_as))

@@ -79,6 +79,15 @@ class Inbox:
             each.close()
 
 
+def call_outside_hub(call: Callable[[], object]) -> None:
+    """Make a call that waits for a request. Under gevent, a cold shutdown runs in the hub, which cannot wait, so it gets a greenlet."""
+    gevent = sys.modules.get("gevent")
+    if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
+        gevent.spawn(call)
+    else:
+        call()
+
+
 class Poller(ABC):
     """A thread that repeats a request until it is stopped, and outlasts any outage."""
 
@@ -95,12 +104,7 @@ class Poller(ABC):
     def stop(self) -> None:
         """Interrupt the current request. The node takes back any jobs that it has just sent to an interrupted claim."""
         self._stopped.set()
-        gevent = sys.modules.get("gevent")
-        # Under gevent, a cold shutdown runs in the hub, which cannot wait for the request that abandons a claim.
-        if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
-            gevent.spawn(self._client.close)
-        else:
-            self._client.close()
+        call_outside_hub(self._client.close)
 
     @abstractmethod
     def _poll(self) -> None: ...

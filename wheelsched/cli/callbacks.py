@@ -19,23 +19,24 @@ def targets() -> None:
 
     \b
     Example:
-      wheelsched targets list --state open
+      wheelsched targets list --failing
       wheelsched targets reset https://api.example.com:443
     """
 
 
 @targets.command("list")
-@click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only targets in this state.")
+@click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only targets whose breaker is in this state.")
+@click.option("--failing", is_flag=True, help="Only targets whose latest calls have failed, whatever their breaker's state.")
 @limit_option(1_000)
 @remote_options
-def list_(session: CommandContext, state: TargetStateName | None, limit: int | None) -> None:
+def list_(session: CommandContext, state: TargetStateName | None, failing: bool, limit: int | None) -> None:
     """List recently called and failing targets.
 
     \b
     Example:
       wheelsched targets list
     """
-    found = list(session.remote.listed(session.client.targets.list, key="targets", limit=limit, state=state))
+    found = list(session.remote.listed(session.client.targets.list, key="targets", limit=limit, state=state, failing=failing))
     session.output.listing("targets", found, _COLUMNS, map(_cells, found), limit=limit)
 
 

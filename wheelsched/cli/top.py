@@ -65,6 +65,8 @@ def _show(session: CommandContext, overview: dict[str, Any], lists: dict[str, An
     count = overview.get("trouble_count", len(trouble))
     calm = "all on time" if "tenants" in lists else "all on time in this tenant"
     facts = [f"{count:,} problem{'s' * (count != 1)}"] if trouble else []
+    if dead := overview["jobs"]["dead"]:
+        facts.append(f"{dead:,} dead letter{'s' * (dead != 1)}")
     if overview.get("is_loading"):
         facts.append("still loading the backlog, so some due jobs count as scheduled")
     output.result(overview | lists, f"{overview['now']}  {'; '.join(facts) or calm}")

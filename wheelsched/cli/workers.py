@@ -25,4 +25,6 @@ def workers(session: CommandContext, limit: int | None) -> None:
 
 
 def _usage(worker: dict[str, Any]) -> str:
+    if worker.get("is_stopped"):
+        return "stopped"
     return f"{worker['running']} of {worker['slots']}" if worker.get("slots") else str(worker["running"])

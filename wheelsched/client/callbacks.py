@@ -27,15 +27,18 @@ class Targets:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
-    async def list(self, *, state: TargetStateName | None = None, limit: int | None = None, cursor: str | None = None) -> Page[Target]:
+    async def list(
+        self, *, state: TargetStateName | None = None, failing: bool = False, limit: int | None = None, cursor: str | None = None
+    ) -> Page[Target]:
         """Return one page of the targets that were called recently or are failing, ordered by name.
 
         Args:
             state: Only targets whose circuit breaker is in this state: `closed`, `failing`, `open` or `probing`.
+            failing: Only targets whose latest calls have failed, whatever the state of their circuit breaker.
             limit: The maximum number of items on the page.
             cursor: The `next_cursor` of the previous page.
         """
-        query = [*paging(limit, cursor), *given(state=state).items()]
+        query = [*paging(limit, cursor), *given(state=state, failing="true" if failing else None).items()]
         page = await self._calls.ask("GET", "/v1/targets", _TargetPage, query=query)
         return Page(items=page.targets, next_cursor=page.next_cursor)
 

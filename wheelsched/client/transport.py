@@ -372,6 +372,12 @@ class Transport(ABC):
                 body = msgspec.json.encode({"claim_id": claim_id})
                 await self.call("POST", "/v1/claims:abandon", body=body, until_s=until_s, retries=len(self._addresses) - 1)
 
+    async def report_stop(self, worker: str) -> None:
+        """Tell the cluster that a worker has stopped. If that fails, lists of workers only show it later."""
+        body, until_s = msgspec.json.encode({"worker": worker}), time.monotonic() + ABANDON_S_MAX
+        with suppress(WheelschedError):
+            await self.call("POST", "/v1/workers:stopped", body=body, until_s=until_s, retries=0)
+
     async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
         earlier = sys.exception()
         try:

@@ -85,6 +85,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
         retention_s: The job's own retention, or None if its queue's applies. The same goes for `dead_retention_s`.
         version: Increases with every change. Pass it to `jobs.set` as `if_version`.
         attempt: The number of the current or last attempt, or 0 before the first.
+        attempt_base: How many attempts preceded the job's last redrive. They do not count towards its retry policy.
         idempotency_key: The key that the job's handler or callback gets, or None until its first claim.
         result_size: The size in bytes of a result that is stored as a blob.
         error_summary: A short form of the last error, in listings with `view="basic"`.
@@ -148,6 +149,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     worker: str | None = None
     idempotency_key: str | None = None
     result_size: int | None = None
+    attempt_base: int = 0
 
     @property
     def payload(self) -> Any:
@@ -317,7 +319,7 @@ class Target(_Record, frozen=True, kw_only=True):
     Attributes:
         target: The destination, as `scheme://host:port`.
         waiting: How many due jobs are waiting for this target.
-        failures: The number of consecutive failures.
+        failures: The number of consecutive failures, including responses that leave the breaker closed, such as a 404.
         unreachable_from: The nodes that cannot connect to this target although others can.
     """
 
@@ -327,6 +329,7 @@ class Target(_Record, frozen=True, kw_only=True):
     waiting: int = 0
     failures: int = 0
     last_error: str | None = None
+    last_error_at: datetime | None = None
     next_probe_at: datetime | None = None
     unreachable_from: tuple[str, ...] = ()
 

@@ -19,6 +19,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
         running: How many jobs are leased to it.
         last_seen_at: The time of its last claim or heartbeat.
         slots: The most jobs that it runs at once, or None if its recent claims did not say.
+        is_stopped: Whether it has reported that it stopped, and has not claimed since.
     """
 
     worker: str
@@ -26,6 +27,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
     running: int
     last_seen_at: datetime
     slots: int | None = None
+    is_stopped: bool = False
 
 
 class _WorkerPage(msgspec.Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -13,6 +14,7 @@ from wheelsched.services.result_types import JobRecord
 
 _PATH_LENGTH_MAX: Final = 100
 _ANY_PATH: Final = "/…"
+_EXCEPTION_LENGTH: Final = 8
 
 
 class FailureCause(NamedTuple):
@@ -45,10 +47,20 @@ class FailureCause(NamedTuple):
     def with_any_message(self) -> FailureCause:
         return self._replace(pattern=self.pattern and type_pattern(self.pattern))
 
+    def with_wider(self) -> set[FailureCause]:
+        """Return this cause, and those that a summary may merge it into."""
+        own = (self, self.with_any_message())
+        return {*own, *map(FailureCause.with_any_path, own)}
+
+    def group_id_without(self, others: Iterable[FailureCause]) -> str:
+        """Return the id of this cause's group without the jobs of `others`. It names them, because a filter cannot recount the groups."""
+        return "-".join([self.group_id, *sorted(other.group_id[:_EXCEPTION_LENGTH] for other in others)])
+
     def is_in(self, group_id: str) -> bool:
         """Return whether the id names this cause's own group, or one that a summary may have merged it into."""
-        own = (self, self.with_any_message())
-        return any(cause.group_id == group_id for cause in {*own, *map(FailureCause.with_any_path, own)})
+        wanted, *exceptions = group_id.split("-")
+        ids = [cause.group_id for cause in self.with_wider()]
+        return wanted in ids and not any(each[:_EXCEPTION_LENGTH] in exceptions for each in ids)
 
 
 def _source_and_path(record: JobRecord) -> tuple[str, str]:

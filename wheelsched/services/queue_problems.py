@@ -71,6 +71,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     is_loading: bool = False  # `ready` and the due times may leave out jobs that a leader has not loaded yet
     payload_snoozes: int = 0
     first_payload_snooze_at_ms: int = NEVER
+    failing_host: str = ""  # the host whose circuit breaker holds back the oldest waiting callback
 
     @property
     def may_have_problems(self) -> bool:
@@ -110,6 +111,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         self.first_undecodable_at_ms = min(self.first_undecodable_at_ms, part.first_undecodable_at_ms)
         self.payload_snoozes += part.payload_snoozes
         self.first_payload_snooze_at_ms = min(self.first_payload_snooze_at_ms, part.first_payload_snooze_at_ms)
+        self.failing_host = self.failing_host or part.failing_host
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
         return settings.max_concurrency >= 0 and (
@@ -126,6 +128,10 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         if rate < 1:
             return rate > 0 and now_ms - self.last_start_at_ms < 1000 / rate + LIMIT_GRACE_MS
         return self.starts_peak >= 0.8 * int(rate)
+
+    def has_late_tasks(self, settings: QueueSettings, now_ms: int) -> bool:
+        """Return whether a job that needs a worker is late. If not, any late job is a callback."""
+        return now_ms - self.task_due_at_ms >= settings.late_after_ms
 
     def has_no_workers(self, settings: QueueSettings, now_ms: int) -> bool:
         return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
@@ -175,11 +181,13 @@ def _cause(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> tu
             return "at-cap", load.due_at_ms, format_rate_limit(settings)
         if load.is_at_tenant_cap:
             return "at-cap", load.due_at_ms, "the tenant is at its concurrency limit (max_concurrency)"
-    if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.has_no_workers(settings, now_ms):
+    if load.has_late_tasks(settings, now_ms) and load.has_no_workers(settings, now_ms):
         return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), f"no worker polling{format_busy_hint(load)}"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
-        why = "their callback targets cannot keep up" if load.task_due_at_ms == NEVER else "workers cannot keep up"
-        return "late", load.precise_due_at_ms, why
+        causes = ["workers cannot keep up"] if load.has_late_tasks(settings, now_ms) else []
+        if load.failing_host:
+            causes.append(f"callbacks to {load.failing_host} are failing")
+        return "late", load.precise_due_at_ms, ", and ".join(causes) or "their callback targets cannot keep up"
     return None
 
 

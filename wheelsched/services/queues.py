@@ -183,6 +183,7 @@ class QueueService:
             load.last_start_at_ms = max(load.last_start_at_ms, queue.limits.last_start_ms())  # the last start may predate a restart
         if load.ready:
             load.no_capacity_at_ms = queue.limits.no_capacity_at_ms
+            load.failing_host = self._dispatcher.callbacks.targets.failing_host(queue)
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
             for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
                 load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)

@@ -6,7 +6,7 @@ Each node knows the claims that it received and the leases of the groups that it
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -21,6 +21,8 @@ from wheelsched.scheduler.running.leases import LeaseTracker
 SEEN_WITHIN_MS: Final = 600_000
 # Pairs of worker and queue that one node remembers for one tenant. Beyond that it forgets those that were seen longest ago.
 PAIRS_MAX = 20_000
+# A node that is down must not hold up a worker's exit.
+_STOP_TIMEOUT_MS: Final = 250
 
 
 class SeenWorker(msgspec.Struct, array_like=True):
@@ -31,11 +33,13 @@ class SeenWorker(msgspec.Struct, array_like=True):
     running: int = 0
     last_seen_at_ms: int = 0
     slots: tuple[int, int] = (0, 0)  # (the time of its latest claim, the capacity that it gave there or 0)
+    is_stopped: bool = False
 
 
 LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
     "list_workers", tuple[str, tuple[str, ...] | None, str, int], list[SeenWorker], is_safe=True
 )
+STOP_WORKER: Final[Rpc[None]] = Rpc("stop_worker", tuple[str, tuple[str, ...] | None, str], None, is_safe=True)
 
 
 class WorkerRegistry:
@@ -45,9 +49,10 @@ class WorkerRegistry:
         self._leases = leases
         self._leaders = leaders
         self._clock = clock
-        # By tenant: (worker, queue) -> (the time of the last claim, the worker's slots), oldest first.
-        self._claims: dict[str, OrderedDict[tuple[str, str], tuple[int, int]]] = {}
+        # By tenant: (worker, queue) -> (the time of the last claim, the worker's slots, whether it has stopped since), oldest first.
+        self._claims: dict[str, OrderedDict[tuple[str, str], tuple[int, int, bool]]] = {}
         leaders.serve(LIST_WORKERS, self._page_here)
+        leaders.serve(STOP_WORKER, self._stop_here)
 
     def note_claim(self, tenant: str, worker: str, queues: Sequence[str], slots: int) -> None:
         """Record that a worker asks these queues for jobs. `slots` is the most jobs that it runs at once, or 0 if that is unknown."""
@@ -56,11 +61,24 @@ class WorkerRegistry:
             claims = self._claims[tenant] = OrderedDict()
         count = len(claims)
         for queue in queues:
-            claims[worker, queue] = now_ms, slots
+            claims[worker, queue] = now_ms, slots, False
             claims.move_to_end((worker, queue))
         if len(claims) > count:
             while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values()))[0] > SEEN_WITHIN_MS:
                 claims.popitem(last=False)
+
+    async def note_stop(self, tenant: str, queues: tuple[str, ...] | None, worker: str) -> None:
+        """Record that a worker has stopped claiming from the queues that match the patterns `queues`, or from all if that is None.
+
+        Every node marks the claims that it has received, so the nodes' clocks need not agree on which came last.
+        """
+        await self._leaders.ask_everyone(STOP_WORKER, tenant, queues, worker, timeout_ms=_STOP_TIMEOUT_MS)
+
+    def _stop_here(self, tenant: str, queues: tuple[str, ...] | None, worker: str) -> None:
+        claims = self._claims.get(tenant, OrderedDict())
+        for pair in [pair for pair in claims if pair[0] == worker and covers(queues, pair[1])]:
+            at_ms, slots, _ = claims[pair]
+            claims[pair] = at_ms, slots, True
 
     def forget_tenant(self, tenant: str) -> None:
         self._claims.pop(tenant, None)
@@ -75,31 +93,28 @@ class WorkerRegistry:
         workers: dict[str, SeenWorker] = {}
         for page in pages.values():
             for part in page:
-                _add(workers, part.name, part.queues, part.running, part.last_seen_at_ms, part.slots)
+                _add(workers, part)
         return [workers[name] for name in sorted(workers)[:limit]], len(workers) > limit
 
     async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: str, limit: int) -> list[SeenWorker]:
         workers: dict[str, SeenWorker] = {}
         now_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
-        async for (name, queue), (at_ms, slots) in paced([*self._claims.get(tenant, OrderedDict()).items()], tenant):
+        async for (name, queue), (at_ms, slots, is_stopped) in paced([*self._claims.get(tenant, OrderedDict()).items()], tenant):
             if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
-                _add(workers, name, (queue,), 0, at_ms, (at_ms, slots))
+                _add(workers, SeenWorker(name, {queue}, 0, at_ms, (at_ms, slots), is_stopped))
         # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
         async for lease in paced(self._leases.all(), tenant):
             job = lease.state
             if job.tenant == tenant and job.worker_name > after and not job.callback and covers(queues, job.queue):
                 at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
-                _add(workers, job.worker_name, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
+                _add(workers, SeenWorker(job.worker_name, {job.queue}, 1, min(max(at_ms, job.started_at_ms), now_ms)))
         return [workers[name] for name in sorted(workers)[:limit]]
 
 
-def _add(
-    workers: dict[str, SeenWorker], name: str, queues: Iterable[str], running: int, seen_at_ms: int, slots: tuple[int, int] = (0, 0)
-) -> None:
-    worker = workers.get(name)
-    if worker is None:
-        worker = workers[name] = SeenWorker(name)
-    worker.queues.update(queues)
-    worker.running += running
-    worker.slots = max(worker.slots, slots)
-    worker.last_seen_at_ms = max(worker.last_seen_at_ms, seen_at_ms)
+def _add(workers: dict[str, SeenWorker], part: SeenWorker) -> None:
+    if (worker := workers.setdefault(part.name, part)) is not part:
+        worker.queues |= part.queues
+        worker.running += part.running
+        worker.slots = max(worker.slots, part.slots)
+        worker.last_seen_at_ms = max(worker.last_seen_at_ms, part.last_seen_at_ms)
+        worker.is_stopped &= part.is_stopped

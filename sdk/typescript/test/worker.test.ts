@@ -8,6 +8,12 @@ import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Wor
 import { clientOf, problem, type Received, until } from "./fake-node.js";
 import { type Completion, work } from "./fake-work.js";
 
+test("a worker reports that it has stopped", async (t) => {
+  const { outcomes, requests } = await work(t, [{}], () => {}, { name: "mailer-1" });
+  await outcomes();
+  await until(() => requests.some(({ path, body }) => path === "/v1/workers:stopped" && body.worker === "mailer-1"));
+});
+
 test("a busy worker never exceeds its concurrency, and its claims carry the outcomes", async (t) => {
   let [running, most] = [0, 0];
   const handler = async () => {

@@ -67,6 +67,7 @@ def measured(*names):
 
 RUNS = [
     Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max"), soak=True),
+    Run("console_pages --jobs 1000 --small 500 --rounds 1", measured("Dead letters, 1,000 jobs: CPU"), soak=True),
     Run("feed_readers --readers 20 --seconds 2", measured("CPU without readers"), soak=True),
     Run("search --jobs 2000 --seconds 2", measured("a day by payload", "that page against 0.6.0", "peak memory by their end"), soak=True),
     Run("check --jobs 500", measured("old dead letters against none", "messages about them"), soak=True),

@@ -248,6 +248,7 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
                 await socket.end(job, "retryable_failure", endpoint="busy", error={"type": "http-status", "message": "answered 429"})
         (target,) = (await api.call("GET", "/v1/targets")).json["targets"]
         assert target.pop("next_probe_at") is not None
+        assert target.pop("last_error_at") is not None
         assert target == {
             "target": "https://api.example.com:443",
             "state": "open",

@@ -287,6 +287,8 @@ async def test_dead_letters_are_grouped_by_error(api: Callers, monkeypatch: pyte
         ("a", "no key", 1),
     ]
     assert (found["jobs"], found["is_exact"]) == (8, True)
+    sample = await api.ok("GET", "/v1/dead-letters?sample=2")
+    assert ([(each["queue"], each["jobs"]) for each in sample["groups"]], sample["is_exact"]) == ([("b", 2)], False)
     monkeypatch.setattr(dead_letters, "JOBS_MAX", 3)
     newest = await api.ok("GET", "/v1/dead-letters?queue=a")
     assert ([each["jobs"] for each in newest["groups"]], newest["is_exact"]) == ([2, 1], False)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
@@ -138,6 +138,7 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
         priority=PRIORITY_NAMES[state.priority],
         version=state.version,
         attempt=state.attempt,
+        attempt_base=state.attempt_base or UNSET,
         created_at=format_instant(state.created_at_ms),
         updated_at=format_instant(state.updated_at_ms),
         started_at=_instant_if(state.first_started_at_ms),
@@ -363,6 +364,8 @@ def queue(view: QueueView, format_version: int) -> Queue:
     """Render a queue with its counts, and the settings that the cluster's data format allows."""
     zeros = (0, 0, 0)
     settings, load = view.settings, view.load
+    trouble = [problem.code for problem in trouble_of(load, settings, view.now_ms)]
+    late_for: Literal["workers", "targets"] = "workers" if load.has_late_tasks(settings, view.now_ms) else "targets"
     return Queue(
         name=view.name,
         depth={status.name: dict(zip(PRIORITY_NAMES, view.depth.get(status, zeros), strict=True)) for status in _SHOWN_STATUSES},
@@ -376,7 +379,9 @@ def queue(view: QueueView, format_version: int) -> Queue:
         starts_per_s=round(view.starts_per_s, 3),
         empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not (settings.paused or load.is_loading) else None,
         is_loading=load.is_loading or UNSET,
-        trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
+        trouble=trouble,
+        late_for=late_for if "late" in trouble else UNSET,
+        failing_target=load.failing_host or UNSET,
         settings=QUEUE_SETTINGS.to_info(settings, format_version),
     )
 

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import UNSET
 
 from wheelsched.api.codec import cursors
+from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
@@ -44,10 +45,13 @@ async def list_targets(node: Node, request: Request) -> Response:
     state = request.query.get("state", [""])[0]
     if "state" in request.query and state not in STATE_NAMES.values():
         raise invalid("?state", f"unknown state {strict_json.shown(state)}; expected one of {', '.join(STATE_NAMES.values())}")
+    only_failing = choice_in(request, "failing", "false", "true") == "true"
     codec = cursors.CursorCodec(node.settings.cluster.name, f"targets {state}", request.tenant)
     position = cursors.position_of(request.query, codec)
     after = position.decode() if position else ""
     found = [view for view in await node.targets.all(request.tenant) if view.target > after and state in ("", STATE_NAMES[view.state])]
+    if only_failing:
+        found = [view for view in found if view.is_failing]
     page = found[:limit]
     next_cursor = codec.cursor(page[-1].target.encode()) if len(found) > limit else None
     return ok(TargetPage(targets=[_target(view) for view in page], next_cursor=next_cursor))
@@ -61,6 +65,7 @@ def _target(view: CallbackTargetHealth) -> TargetInfo:
         waiting=view.waiting,
         failures=view.failures,
         last_error=view.last_error or None,
+        last_error_at=format_instant(view.last_error_at_ms) if view.last_error_at_ms >= 0 else UNSET,
         next_probe_at=format_instant(view.next_probe_at_ms) if view.next_probe_at_ms >= 0 else None,
         unreachable_from=list(view.unreachable_from) or UNSET,
     )

@@ -19,6 +19,7 @@ from wheelsched.core.limits import CLAIM_ID_HEADER, CLAIM_ID_PATTERN, ENFORCES_T
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import AbandonedClaim, ClaimAbandonment, ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.core.schemas.diagnostics import WorkerStop
 from wheelsched.model.commands import AppendLog
 from wheelsched.model.rows import ENFORCES_TIMEOUTS, ClaimedJob
 from wheelsched.node import Node
@@ -104,6 +105,13 @@ async def abandon(node: Node, request: Request) -> Response:
     job_count = await abandon_everywhere(node.leaders, request.tenant, claim_id)
     request.shared.counters.given_back += job_count
     return ok(AbandonedClaim(job_count=job_count))
+
+
+async def note_stop(node: Node, request: Request) -> Response:
+    worker = strict_json.decode(WorkerStop, request.body).worker
+    check_name(worker, "/worker", "worker")
+    await node.workers.note_stop(request.tenant, request.caller.queues, worker)
+    return Response(204, b"")
 
 
 def _claim_id_of(request: Request) -> str:

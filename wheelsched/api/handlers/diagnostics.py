@@ -28,6 +28,7 @@ from wheelsched.model.blobs import result_blob
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_stats import STEP_MS
+from wheelsched.services.diagnostics import dead_letters
 from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.overview import TenantOverview
@@ -118,18 +119,27 @@ async def waiting(node: Node, request: Request) -> Response:
 async def dead_letter_groups(node: Node, request: Request) -> Response:
     queue, sees_all = name_in(request, "queue"), redaction.sees_all(request)
     token_queues = request.caller.queues
+    sample = cursors.count_of(request.query, "sample", dead_letters.JOBS_MAX, advice="omit it to group as many as possible")
 
     async def make() -> bytes:
-        groups, is_exact = await node.dead_letters.read(request.tenant, queue, hides_private=not sees_all, token_queues=token_queues)
+        # A leader of an earlier release cannot select a group that leaves out other groups.
+        groups, is_exact = await node.dead_letters.read(
+            request.tenant,
+            queue,
+            hides_private=not sees_all,
+            token_queues=token_queues,
+            keeps_frequent=node.upgrade.format >= 8,
+            sample=sample,
+        )
         rendered = [_group(group, sees_all) async for group in paced(groups, request.tenant)]
         return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
-    return await redaction.cached(node, request, ("dead letters", queue, sees_all, token_queues), _DEAD_LETTERS_TTL_S, make)
+    return await redaction.cached(node, request, ("dead letters", queue, sees_all, token_queues, sample), _DEAD_LETTERS_TTL_S, make)
 
 
 def _group(group: DeadLetterErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
-        error_group=group.cause.group_id,
+        error_group=group.group_id,
         queue=group.queue,
         task=group.task or None,
         source=group.source + group.path or UNSET,
@@ -158,7 +168,7 @@ async def overview(node: Node, request: Request) -> Response:
 
 
 async def _render_overview(node: Node, tenant: str) -> bytes:
-    return encode(_overview(await node.overviews.read(tenant)))
+    return encode(_overview(node, await node.overviews.read(tenant)))
 
 
 async def _cluster_overview(node: Node) -> diagnostics.Overview:
@@ -169,10 +179,11 @@ async def _cluster_overview(node: Node) -> diagnostics.Overview:
         if found.code == "dying" and node.queues.is_private(tenant, found.queue):
             info.detail = found.detail.partition(";")[0]  # the error may have been cached before the queue became private
         trouble.append(info)
-    return replace(_overview(view.totals), trouble=trouble, trouble_count=view.trouble_count, tenant_count=len(view.tenants["trouble"]))
+    tenant_count = len(view.tenants["trouble"])
+    return replace(_overview(node, view.totals), trouble=trouble, trouble_count=view.trouble_count, tenant_count=tenant_count)
 
 
-def _overview(view: TenantOverview) -> diagnostics.Overview:
+def _overview(node: Node, view: TenantOverview) -> diagnostics.Overview:
     return diagnostics.Overview(
         now=format_instant(view.now_ms),
         oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
@@ -182,6 +193,7 @@ def _overview(view: TenantOverview) -> diagnostics.Overview:
         finished=diagnostics.FinishedSums(*view.finished),
         trouble=list(map(_trouble, view.trouble)),
         history=history_info(view.history_from_ms, view.history),
+        counted_since=format_instant(node.overviews.last_start_ms),
     )
 
 
@@ -245,9 +257,12 @@ def _queue_due(name: str, count: int) -> QueueDue:
 
 
 async def list_workers(node: Node, request: Request) -> Response:
+    if queue := name_in(request, "queue"):
+        request.check_queue(queue)
     codec = cursors.CursorCodec(node.settings.cluster.name, "workers", request.tenant)
     after = (cursors.position_of(request.query, codec) or b"").decode(errors="replace")
-    found, has_more = await node.workers.page(request.tenant, request.caller.queues, after=after, limit=cursors.limit_of(request.query))
+    queues = (queue,) if queue else request.caller.queues
+    found, has_more = await node.workers.page(request.tenant, queues, after=after, limit=cursors.limit_of(request.query))
     workers = [
         WorkerInfo(
             worker=each.name,
@@ -255,6 +270,7 @@ async def list_workers(node: Node, request: Request) -> Response:
             running=each.running,
             slots=each.slots[1] or None,
             last_seen_at=format_instant(each.last_seen_at_ms),
+            is_stopped=each.is_stopped or UNSET,
         )
         for each in found
     ]
@@ -270,7 +286,8 @@ async def list_tasks(node: Node, request: Request) -> Response:
     found, has_more = await node.task_lister.page(request.tenant, queues, after=(after_queue, after_task), limit=limit)
     tasks = [_task(each) async for each in paced(found, request.tenant)]
     position = f"{found[-1].queue}\0{found[-1].task}".encode() if has_more else None
-    return ok(diagnostics.TaskPage(tasks=tasks, next_cursor=codec.cursor(position)))
+    counted_since = format_instant(node.overviews.last_start_ms)
+    return ok(diagnostics.TaskPage(tasks=tasks, counted_since=counted_since, next_cursor=codec.cursor(position)))
 
 
 def _task(activity: TaskActivity) -> diagnostics.TaskSummary:

@@ -200,6 +200,8 @@ class _ClusterReader:
             detail = f"queued jobs: {count_jobs(queue, 'QUEUED'):,}"
             if queue["oldest_ready_age_s"]:
                 detail += f"; the oldest has waited for {queue['oldest_ready_age_s']:,.0f} s"
+            if "failing_target" in queue:
+                detail += f"; callbacks to {queue['failing_target']} are failing"
             for code in queue["trouble"]:
                 if (key := self._queue_key(code, api.tenant, queue["name"])) not in self.found.problems:
                     self._note(key, detail)

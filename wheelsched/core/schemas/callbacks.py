@@ -286,8 +286,9 @@ class SigningRotation(RequestModel, kw_only=True):
 
 
 class TargetInfo(ResponseModel, kw_only=True):
-    """The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs
-    that are waiting for this target. `unreachable_from` names the nodes that cannot connect to it although others can, if there are any.
+    """The health of a callback target, combined across all nodes. `failures` counts consecutive failures, even those that leave the breaker
+    closed, such as a 404. `waiting` counts the due jobs that are waiting for this target. `unreachable_from` names the nodes that cannot
+    connect to it although others can, if there are any.
     """
 
     target: str
@@ -296,6 +297,7 @@ class TargetInfo(ResponseModel, kw_only=True):
     waiting: int
     failures: int
     last_error: str | None
+    last_error_at: Instant | UnsetType = UNSET
     next_probe_at: Instant | None
     unreachable_from: list[str] | UnsetType = UNSET
 

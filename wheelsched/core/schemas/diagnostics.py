@@ -13,6 +13,8 @@ from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
 from wheelsched.core.schemas.jobs import Job, JobId, JobKey
 from wheelsched.core.schemas.queues import LatenessInfo
 
+_CountedSince = Annotated[Instant, Meta(description="The latest start of a node. Attempts before it may be missing from the figures.")]
+
 
 class TroubleInfo(ResponseModel, kw_only=True):
     """A current problem. `queue` is null if it concerns the cluster or a whole tenant."""
@@ -33,6 +35,11 @@ class WorkerInfo(ResponseModel, kw_only=True):
     running: Annotated[int, Meta(description="The number of jobs that are leased to it.")]
     slots: Annotated[int, Meta(description="The most jobs that it runs at once, if its claims say so.")] | None
     last_seen_at: Instant
+    is_stopped: Annotated[bool, Meta(description="True if it has said that it stopped, and has not claimed since.")] | UnsetType = UNSET
+
+
+class WorkerStop(RequestModel, kw_only=True):
+    worker: Annotated[Name, Meta(description="The name that the worker gave in its claims.")]
 
 
 class WorkerPage(ResponseModel, kw_only=True):
@@ -65,6 +72,7 @@ class TaskSummary(ResponseModel, kw_only=True):
 
 class TaskPage(ResponseModel, kw_only=True):
     tasks: list[TaskSummary]
+    counted_since: _CountedSince
     next_cursor: str | None
 
 
@@ -119,6 +127,7 @@ class Overview(ResponseModel, kw_only=True):
     finished: Annotated[FinishedSums, Meta(description="The finished jobs that are still kept, other than dead ones.")]
     trouble: Annotated[list[TroubleInfo], Meta(description="Up to 50 problems, errors first and then oldest first.")]
     history: HistoryInfo
+    counted_since: _CountedSince
     tenant_count: Annotated[int, Meta(description="With `all_tenants`, the number of tenants.")] | UnsetType = UNSET
     trouble_count: Annotated[int, Meta(description="With `all_tenants`, the number of problems, listed or not.")] | UnsetType = UNSET
     is_loading: (
@@ -196,7 +205,7 @@ class BulkFilter(RequestModel, kw_only=True):
     from_: Instant | UnsetType = msgspec.field(name="from", default=UNSET)
     to: Instant | UnsetType = UNSET
     error_group: (
-        Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
+        Annotated[str, Meta(min_length=1, max_length=200, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
     job_key: JobKey | UnsetType = UNSET
     job_keys: (

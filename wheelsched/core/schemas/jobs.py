@@ -422,6 +422,7 @@ class Job(ResponseModel, kw_only=True):
     labels: dict[str, str]
     version: int
     attempt: int
+    attempt_base: Annotated[int, Meta(description="The attempts before the job's last redrive. It is absent if 0.")] | UnsetType = UNSET
     created_at: Instant
     updated_at: Instant
     started_at: Instant | UnsetType = UNSET

@@ -219,6 +219,8 @@ class Queue(ResponseModel, kw_only=True):
     starts_per_s: Annotated[float, Meta(description="Attempts started per second over the last minute.")]
     empty_in_s: Annotated[float, Meta(description="The time to drain the QUEUED jobs at the current start rate.")] | None
     trouble: list[TroubleCode]
+    late_for: Annotated[Literal["workers", "targets"], Meta(description="With `late`: what the late jobs wait for.")] | UnsetType = UNSET
+    failing_target: Annotated[str, Meta(description="The failing host for which the oldest waiting callback waits.")] | UnsetType = UNSET
     settings: QueueSettingsInfo
     warnings: (
         Annotated[list[str], Meta(description="The settings that have no effect or an unintended one, and why. Omitted if there are none.")]

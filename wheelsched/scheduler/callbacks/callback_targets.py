@@ -114,6 +114,7 @@ class CallbackTargetLimiter:
         # These need no decision from the limiter. They are bound instead of wrapped, which saves a call in each claim.
         self.has_parked = self._parked.has_parked
         self.oldest_parked = self._parked.oldest_parked
+        self.failing_host = self._parked.failing_host
         self.unpark_queue = self._parked.unpark_queue
         self.forget_parked = self._parked.forget_parked
 
@@ -332,9 +333,12 @@ class CallbackTargetLimiter:
         """
         target, host = call.target, call.target.host
         self._hold(target, -1)
-        if error:
-            host.last_error = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX]
         now_ms = target.called_at_ms = self._now_ms()
+        if error:
+            host.last_error, host.last_error_at_ms = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX], now_ms
+            target.error_count += 1
+        elif endpoint is CircuitBreakerCallOutcome.SUCCESS:
+            target.error_count = 0
         # A mistake in the file that replaces an expired secret must not kill the jobs that are waiting for it.
         if error_type == "token" or (error_type == "secret-missing" and call.gate is not None):
             return self._end_without_token(call, now_ms)
@@ -420,6 +424,7 @@ class CallbackTargetLimiter:
                 self._remove_gate(gate)
             for target in host.routes.values():
                 target.breaker.reset()
+                target.error_count = 0
                 self._touched[target] = None
         return host
 
@@ -448,7 +453,7 @@ class CallbackTargetLimiter:
         """Hold back the other jobs of a client whose token server is slow, and let other clients have this call's place in its windows."""
         if call.gate is None and call.target in self._known:
             call.gate = self._ensure_gate(call)
-            call.target.host.last_error = call.gate.error
+            call.target.host.last_error, call.target.host.last_error_at_ms = call.gate.error, self._now_ms()
             self._make_room(call)
 
     def _end_without_token(self, call: CallbackConcurrencySlot, now_ms: int) -> bool:

@@ -189,6 +189,13 @@ class ParkedCallbacks:
         """Return whether a queue has callbacks that are waiting for their targets. The answer may lag by about a second."""
         return queue in self._oldest
 
+    def failing_host(self, queue: QueueState) -> str:
+        """Return the host for which a queue's oldest parked callback waits, if a circuit breaker holds it back. Otherwise return ""."""
+        if (found := self._oldest.get(queue)) is None:
+            return ""
+        _, target, _ = found
+        return "" if target.breaker.state is target.host.breaker.state is BreakerState.CLOSED else target.name
+
     def find_oldest(self, count: int) -> list[CallbackRouteState]:
         """Continue the search for each queue's oldest callback that is waiting for its endpoint. Return the endpoints visited.
 

@@ -28,7 +28,7 @@ class CallbackHostState:
     last responded. `gates` is keyed by the name of the client's secret, and its values are also in `routes`.
     """
 
-    __slots__ = ("breaker", "failed", "gates", "in_flight", "last_error", "name", "routes")
+    __slots__ = ("breaker", "failed", "gates", "in_flight", "last_error", "last_error_at_ms", "name", "routes")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -38,6 +38,7 @@ class CallbackHostState:
         self.failed: set[str] = set()
         self.in_flight = 0
         self.last_error = ""
+        self.last_error_at_ms = -1
 
     def route_of(self, url: str) -> tuple[str, str]:
         """Return (the key in `routes` under which calls to a URL are tracked, the URL's pattern). The entry may not exist yet.
@@ -76,6 +77,7 @@ class CallbackRouteState:
 
     `name`: the name of the host.
     `failed_urls`: the URLs of the latest consecutive failed calls.
+    `error_count`: the calls that have ended with an error since the last success, even those that the breaker ignores, such as a 404.
     `answers`: False while the endpoint counts as unresponsive, because it has not responded yet or has failed repeatedly.
     """
 
@@ -83,6 +85,7 @@ class CallbackRouteState:
         "answers",
         "breaker",
         "called_at_ms",
+        "error_count",
         "failed_urls",
         "has_responded",
         "host",
@@ -104,6 +107,7 @@ class CallbackRouteState:
         self.host = host or CallbackHostState(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
+        self.error_count = 0
         self.newest_first_until_ms = 0
         self.probed_newest = False  # whether the latest probe went to the newest untried job
         self.has_responded = False  # whether the most recently ended call got a response

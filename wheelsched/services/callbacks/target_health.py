@@ -25,7 +25,7 @@ COMPARE_INTERVAL_S: Final = 1.0
 class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The health of one callback target, which is a server that callbacks are sent to.
 
-    `target` is `scheme://host:port`, and `failures` counts consecutive failures.
+    `target` is `scheme://host:port`, and `failures` counts the consecutive failed calls of its worst route, including rejected ones.
     `next_probe_at_ms` is when the next trial request is due while the target's circuit breaker is open or slowed, and otherwise -1.
     `unreachable_from` names the nodes that cannot connect to the target although another node can.
     """
@@ -38,6 +38,11 @@ class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     last_error: str
     next_probe_at_ms: int
     unreachable_from: tuple[str, ...] = ()
+    last_error_at_ms: int = -1
+
+    @property
+    def is_failing(self) -> bool:
+        return self.state != BreakerState.CLOSED or self.failures > 0
 
 
 TARGET_VIEWS: Final[Rpc[list[CallbackTargetHealth]]] = Rpc("target_views", tuple[str], list[CallbackTargetHealth], is_safe=True)
@@ -91,8 +96,10 @@ class TargetHealthService:
             next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
         waiting = sum(route.parked.count for route in host.routes.values())
         unreachable_from = (self._node_name,) if self._callbacks.reachability.is_unreachable_here((tenant, host.name)) else ()
+        failures = max([breaker.failures, *(route.error_count for route in host.routes.values())])
+        error_at_ms = self._clock.wall_ms() - (self._callbacks.now_ms() - host.last_error_at_ms) if host.last_error else -1
         return CallbackTargetHealth(
-            host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms, unreachable_from
+            host.name, int(breaker.state), host.in_flight, waiting, failures, host.last_error, next_at_ms, unreachable_from, error_at_ms
         )
 
     async def _reset_here(self, tenant: str, target: str) -> CallbackTargetHealth | None:
@@ -103,8 +110,11 @@ class TargetHealthService:
 def _merge_views(views: Sequence[CallbackTargetHealth]) -> CallbackTargetHealth:
     """Merge several nodes' views of one target. Counts are summed, and the breaker state is the worst of any node."""
     worst = max(views, key=lambda view: (view.state, view.failures))
+    latest = max(worst, *views, key=lambda view: view.last_error_at_ms)
     return msgspec.structs.replace(
         worst,
+        last_error=latest.last_error,
+        last_error_at_ms=latest.last_error_at_ms,
         in_flight=sum(view.in_flight for view in views),
         waiting=sum(view.waiting for view in views),
         next_probe_at_ms=min((view.next_probe_at_ms for view in views if view.next_probe_at_ms >= 0), default=-1),

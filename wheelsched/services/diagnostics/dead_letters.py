@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
+from heapq import nlargest
 from operator import attrgetter
+from statistics import median
 from typing import Final
 
 import msgspec
@@ -27,12 +29,16 @@ JOBS_MAX: Final = 20_000
 GROUPS_MAX: Final = 5_000
 # If one type of error has more messages than this, or one host more paths, they contain names or ids, and their groups are merged.
 VARIANTS_MAX: Final = 20
+# Up to `FREQUENT_MAX` of those variants keep their own groups, if they have `FREQUENT_JOBS_MIN` jobs and stand out from the others.
+FREQUENT_MAX: Final = 5
+FREQUENT_JOBS_MIN: Final = 5
 
 
 class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
     """The dead jobs that have one `FailureCause`.
 
     `first_at_ms` and `last_at_ms` are when the first and the last of them died, and `job_id` is the job that died last.
+    `group_id` selects these jobs in a filter. It is set once all leaders' groups have been merged.
     """
 
     queue: str
@@ -45,6 +51,7 @@ class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
     task: str = ""
     source: str = ""
     path: str = ""
+    group_id: str = ""
 
     @property
     def cause(self) -> FailureCause:
@@ -72,29 +79,38 @@ class DeadLetterGrouper:
         leaders.serve(DEAD_CAUSES, self._groups_here)
 
     async def read(
-        self, tenant: str, queue: str, *, hides_private: bool, token_queues: tuple[str, ...] | None = None
+        self,
+        tenant: str,
+        queue: str,
+        *,
+        hides_private: bool,
+        token_queues: tuple[str, ...] | None = None,
+        keeps_frequent: bool = True,
+        sample: int | None = None,
     ) -> tuple[list[DeadLetterErrorGroup], bool]:
         """Group a tenant's dead jobs by queue, task and error. Return (the groups, largest first; whether they cover all dead jobs).
 
-        Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues. A flow is left out if its
-        dead step is listed, because both are the same failure, and redriving either continues the flow.
+        Only the `sample` jobs with the latest `fire_at` are examined, or by default `JOBS_MAX`. An empty `queue` means all queues. A flow
+        is left out if its dead step is listed, because both are the same failure, and redriving either continues the flow. With
+        `keeps_frequent`, a frequent message or path is not merged with the many rare ones beside it.
         """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}), hides_private=hides_private, token_queues=token_queues)
-        span = SortKeyRange.of(wanted)
-        is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
+        span, jobs_max = SortKeyRange.of(wanted), sample or JOBS_MAX
+        is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= jobs_max
         if not is_all:
             newest: list[bytes] = []
             for sort_keys in await self._leaders.ask_all(
-                DEAD_SORT_KEYS, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
+                DEAD_SORT_KEYS, lambda groups: (replace(wanted, descending=True), groups, None, jobs_max)
             ):
                 await pace(tenant)
-                newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
+                newest = sorted(newest + sort_keys, reverse=True)[:jobs_max]
             span.start = newest[-1] if newest else span.start
         parts = await self._leaders.ask_all(DEAD_CAUSES, lambda groups: (wanted, groups, span))
         merged: _Groups = {}
         async for group in paced([group for groups, _ in parts for group in groups], tenant):
             _add(merged, group)
-        largest = _largest(await _without_variants(merged, tenant))
+        largest = _largest(await _without_variants(merged, tenant, FREQUENT_MAX if keeps_frequent else 0))
+        await _assign_ids(largest, tenant)
         return largest, is_all and sum(group.jobs for group in largest) == sum(count for _, count in parts)
 
     async def _count_here(self, wanted: JobFilter) -> int:
@@ -110,14 +126,16 @@ class DeadLetterGrouper:
                 is_hidden = has_task_outside(wanted.token_queues, record.spec) or (is_private and wanted.hides_private)
                 _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_hidden)
                 _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task, source, path))
-        found = await _without_variants(found, wanted.tenant)
+        if len(found) > GROUPS_MAX:  # Otherwise leave the merging to the caller, because only it knows what is frequent.
+            found = await _without_variants(found, wanted.tenant, FREQUENT_MAX)
         return _largest(found), sum(group.jobs for group in found.values())
 
 
-async def _without_variants(groups: _Groups, tenant: str) -> _Groups:
+async def _without_variants(groups: _Groups, tenant: str, frequent_max: int) -> _Groups:
     """Merge the groups of a host that has too many paths, and then those of an error type that has too many messages."""
-    groups = await _merge(groups, FailureCause.with_any_path, attrgetter("queue", "task", "source"), attrgetter("path"), tenant)
-    return await _merge(groups, FailureCause.with_any_message, FailureCause.with_any_message, attrgetter("pattern"), tenant)
+    any_path, any_message = FailureCause.with_any_path, FailureCause.with_any_message
+    groups = await _merge(groups, any_path, attrgetter("queue", "task", "source"), attrgetter("path"), tenant, frequent_max)
+    return await _merge(groups, any_message, any_message, attrgetter("pattern"), tenant, frequent_max)
 
 
 async def _merge(
@@ -126,18 +144,42 @@ async def _merge(
     family_of: Callable[[FailureCause], Hashable],
     variant_of: Callable[[FailureCause], Hashable],
     tenant: str,
+    frequent_max: int,
 ) -> _Groups:
-    """Widen every cause of a family that has too many variants, or that one leader has widened already. No two groups then overlap."""
-    families = defaultdict[Hashable, set[Hashable]](set)
-    async for cause in paced(groups, tenant):
-        families[family_of(cause)].add(variant_of(cause))
-    merged: _Groups = {}
+    """Widen the causes of each family that has too many variants, or that one leader has widened already, except its frequent ones."""
+    families = defaultdict[Hashable, _Groups](dict)
     async for cause, group in paced(groups.items(), tenant):
-        variants, wide = families[family_of(cause)], widen(cause)
-        if len(variants) > VARIANTS_MAX or variant_of(wide) in variants:
-            group.path, group.pattern = wide.path, wide.pattern
-        _add(merged, group)
+        families[family_of(cause)][cause] = group
+    merged: _Groups = {}
+    async for family in paced(families.values(), tenant):
+        variants = set(map(variant_of, family))
+        is_merged = variant_of(widen(next(iter(family)))) in variants
+        is_widened = is_merged or len(variants) > VARIANTS_MAX
+        frequent = _frequent(family, widen, frequent_max, is_merged=is_merged) if is_widened else []
+        async for cause, group in paced(family.items(), tenant):
+            if is_widened and cause not in frequent:
+                wide = widen(cause)
+                group.path, group.pattern = wide.path, wide.pattern
+            _add(merged, group)
     return merged
+
+
+def _frequent(family: _Groups, widen: Callable[[FailureCause], FailureCause], count_max: int, *, is_merged: bool) -> list[FailureCause]:
+    # If a leader has merged the rare variants already, those that it has left stand out.
+    usual = 0 if is_merged else median(group.jobs for group in family.values())
+    jobs_min = max(FREQUENT_JOBS_MIN, 2 * usual)
+    large = [cause for cause, group in family.items() if group.jobs >= jobs_min and cause != widen(cause)]
+    return nlargest(count_max, large, key=lambda cause: (family[cause].jobs, cause.group_id))
+
+
+async def _assign_ids(groups: list[DeadLetterErrorGroup], tenant: str) -> None:
+    """Give each group an id that leaves out the narrower groups, so that no job is selected by two ids."""
+    narrower = defaultdict[FailureCause, list[FailureCause]](list)
+    async for group in paced(groups, tenant):
+        for wider in group.cause.with_wider() - {group.cause}:
+            narrower[wider].append(group.cause)
+    async for group in paced(groups, tenant):
+        group.group_id = group.cause.group_id_without(narrower[group.cause])
 
 
 def _add(groups: _Groups, part: DeadLetterErrorGroup) -> None:

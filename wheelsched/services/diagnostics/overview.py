@@ -58,6 +58,7 @@ class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
     lag_ms: int
     standby_lags_ms: list[int] = []  # of each group that the node leads
     stopped: list[int] = []  # the groups that the node would lead, but that `cluster.standby_lag_max_s` has stopped
+    started_at_ms: int = 0
 
 
 OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
@@ -92,6 +93,7 @@ class OverviewService:
     """Builds a tenant's overview: its job counts, their recent history, and the current problems of its queues and the cluster.
 
     In the background, the service samples the job counts for that history and checks the cluster for problems.
+    `last_start_ms` is the latest start of any node, as of the last check. Figures that nodes keep in memory are complete only since then.
     """
 
     def __init__(
@@ -119,7 +121,8 @@ class OverviewService:
         self._describe_data_ahead = describe_data_ahead
         self._membership = membership
         self._backup_trouble = backup_trouble
-        self._first_step = clock.wall_ms() // STEP_MS
+        self.last_start_ms = self._started_at_ms = clock.wall_ms()
+        self._first_step = self._started_at_ms // STEP_MS
         self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
         leaders.serve(OVERVIEW, self._overview_here)
         leaders.serve(QUEUE_HISTORY, self._queue_history_here)
@@ -225,12 +228,15 @@ class OverviewService:
         membership = self._membership()
         standby_lags_ms = [] if membership is None else list(membership.standby_lag.lags_ms().values())
         stopped = [] if membership is None else membership.standby_lag.stopped_groups()
-        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms, stopped)
+        led, is_disk_low = list(self._dispatcher.led), not self._store.writable
+        return _NodeHealth(led, is_disk_low, self._is_clock_off(), lag_ms, standby_lags_ms, stopped, self._started_at_ms)
 
     async def cluster_trouble(self) -> list[DetectedProblem]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
         now_ms = self._clock.wall_ms()
-        found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
+        conditions = await self._leaders.ask_everyone(CONDITION)
+        self.last_start_ms = max([self._started_at_ms, *(condition.started_at_ms for condition in conditions.values())])
+        found = list(self._faults(conditions))
         self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
         return [DetectedProblem(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
 

@@ -236,6 +236,8 @@ class Runner:
                 reporting.cancel()
                 ending.cancel()
                 streaming.cancel()
+                if self._claims.has_begun and self._stop.rejection is None:
+                    await self._client._transport.report_stop(self._settings.worker)
             await self._pool.shut_down()
             if self._stop.rejection is not None:
                 raise self._stop.rejection

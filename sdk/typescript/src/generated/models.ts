@@ -1051,6 +1051,8 @@ export interface Job {
   labels: Record<string, string>;
   version: number;
   attempt: number;
+  /** The attempts before the job's last redrive. It is absent if 0. */
+  attemptBase?: number;
   /** An RFC 3339 timestamp with an offset or Z. */
   createdAt: string;
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -1410,6 +1412,8 @@ export interface Overview {
   /** Up to 50 problems, errors first and then oldest first. */
   trouble: Array<TroubleInfo>;
   history: HistoryInfo;
+  /** The latest start of a node. Attempts before it may be missing from the figures. */
+  countedSince: string;
   /** With `allTenants`, the number of tenants. */
   tenantCount?: number;
   /** With `allTenants`, the number of problems, listed or not. */
@@ -1513,6 +1517,10 @@ export interface Queue {
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
   trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
+  /** With `late`: what the late jobs wait for. */
+  lateFor?: "targets" | "workers";
+  /** The failing host for which the oldest waiting callback waits. */
+  failingTarget?: string;
   settings: QueueSettingsInfo;
   /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -2070,9 +2078,9 @@ export interface SkippedInfo {
 }
 
 /**
- * The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due
- * jobs that are waiting for this target. `unreachableFrom` names the nodes that cannot connect to it although others can, if there
- * are any.
+ * The health of a callback target, combined across all nodes. `failures` counts consecutive failures, even those that leave the
+ * breaker closed, such as a 404. `waiting` counts the due jobs that are waiting for this target. `unreachableFrom` names the nodes
+ * that cannot connect to it although others can, if there are any.
  */
 export interface TargetInfo {
   target: string;
@@ -2081,6 +2089,8 @@ export interface TargetInfo {
   waiting: number;
   failures: number;
   lastError: string | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  lastErrorAt?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   nextProbeAt: string | null;
   unreachableFrom?: Array<string>;
@@ -2106,6 +2116,8 @@ export interface TaskDuration {
 
 export interface TaskPage {
   tasks: Array<TaskSummary>;
+  /** The latest start of a node. Attempts before it may be missing from the figures. */
+  countedSince: string;
   nextCursor: string | null;
 }
 
@@ -2371,11 +2383,18 @@ export interface WorkerInfo {
   slots: number | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   lastSeenAt: string;
+  /** True if it has said that it stopped, and has not claimed since. */
+  isStopped?: boolean;
 }
 
 export interface WorkerPage {
   workers: Array<WorkerInfo>;
   nextCursor: string | null;
+}
+
+export interface WorkerStop {
+  /** The name that the worker gave in its claims. */
+  worker: string;
 }
 
 export interface ZonesInfo {

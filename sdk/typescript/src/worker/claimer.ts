@@ -173,11 +173,21 @@ export class Claimer {
   }
 
   /** Tells the cluster that a claim's response will not be used, so that its jobs use no attempt. */
-  async #abandon(claimId: string): Promise<void> {
+  #abandon(claimId: string): Promise<void> {
+    return this.#tell("/v1/claims:abandon", { claim_id: claimId }, 1);
+  }
+
+  /** Tells the cluster that this worker has stopped. If that fails, lists of workers only show it later. */
+  reportStop(): Promise<void> {
+    return this.#tell("/v1/workers:stopped", { worker: this.#settings.name }, 0);
+  }
+
+  /** Sends a request that is not worth a long wait, and ignores its failure. */
+  async #tell(path: string, fields: object, retries: number): Promise<void> {
     const limit = new AbortController();
     const timer = setTimeout(() => limit.abort(), ABANDON_MS_MAX);
-    const options = { body: JSON.stringify({ claim_id: claimId }), retries: 1, signal: limit.signal };
-    await this.#transport.call("POST", "/v1/claims:abandon", options).catch(() => {});
+    const options = { body: JSON.stringify(fields), retries, signal: limit.signal };
+    await this.#transport.call("POST", path, options).catch(() => {});
     clearTimeout(timer);
   }
 

@@ -195,9 +195,11 @@ export function curl(path, ...options) {
 }
 
 async function parse(response) {
-  // An error or a progress may hold a number that a double cannot: it stays as it was written.
+  // An error, a progress or a checkpoint may hold a number that a double cannot: it stays as it was written.
+  const digitsOf = (text) => text.replace(/e.*|\D/gi, "").replace(/^0+|0+$/g, "");
+  const isRounded = (value, source) => Math.abs(value) > Number.MAX_SAFE_INTEGER || digitsOf(source) !== digitsOf(String(value));
   const keepDigits = (_, value, context) =>
-    typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && context ? JSON.rawJSON(context.source) : value;
+    typeof value === "number" && context && isRounded(value, context.source) ? JSON.rawJSON(context.source) : value;
   return response.status === 204 ? null : JSON.parse(await response.text(), keepDigits);
 }
 

@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, enter, get, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
+import { address, enter, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -78,19 +78,9 @@ function Tools() {
 async function search(values, form) {
   const text = values.text.trim();
   form.reset();
-  if (text) location.assign(await searchTarget(text));
-}
-
-async function searchTarget(text) {
-  if (/^job_[0-9a-z]{20,}$/.test(text)) return href(`jobs/${text}`);
-  // A job key may contain a slash or a colon too, so it is tried before queue/key and label:value.
-  const isAmbiguous = /[/:]/.test(text);
-  if (isAmbiguous && !(await get("jobs:search", { text }).catch(() => null))?.jobs.length) {
-    const inQueue = /^([A-Za-z0-9][\w.-]*)\/(.+)$/.exec(text);
-    if (inQueue) return href("jobs", { queue: inQueue[1], job_key: inQueue[2] });
-    if (text.includes(":")) return href("jobs", { label: text });
-  }
-  return href("search", { for: text });
+  if (!text) return;
+  const { searchTarget } = await import("./job-search.js");
+  location.assign(await searchTarget(text));
 }
 
 async function openSettings() {

@@ -52,6 +52,11 @@ export function durationInput(seconds) {
   return `${seconds / UNITS_S[unit]}${unit}`;
 }
 
+const UNIT_WORDS = { d: "days", h: "h", m: "min", s: "s" };
+
+/** Returns a setting's duration without rounding it, as in "90 min". */
+export const exactDuration = (seconds) => (seconds === 86_400 ? "1 day" : durationInput(seconds).replace(/[dhms]$/, (unit) => ` ${UNIT_WORDS[unit]}`));
+
 export const secondsBetween = (from, to) => (new Date(to) - new Date(from)) / 1000;
 
 /** "in 2 h" or "3 min ago", by the node's clock, which is known to the second. */
@@ -82,6 +87,9 @@ export function time(instant, { withDay } = {}) {
   const isFar = Math.abs(secondsBetween(state.now, instant)) > 180 * 86_400;
   return `${(isFar ? date : day)(instant)} ${clock(instant)}`;
 }
+
+/** Describes the period that the last hour's figures cover. They are kept in memory, so a node's start cuts it short. */
+export const countedPeriod = (since) => (secondsBetween(since, state.now) < 3600 ? `since a node started at ${time(since)}` : "in the last hour");
 
 /** An instant as the value of an <input type="datetime-local">, and back. */
 export function toInput(instant) {

@@ -1,16 +1,38 @@
 // Searching jobs by payload, by error, or by a part of their task's name.
 
 import { useState } from "./vendor/hooks.js";
-import { get, hasScope, hrefWith, refresh, state } from "./api.js";
+import { get, hasScope, href, hrefWith, refresh, state } from "./api.js";
 import { count, time } from "./format.js";
 import { Filter, html } from "./parts.js";
 
 const RECENT_MS = 2 * 86_400_000;
+const WAITING_JOBS_READ = 200;
 
 export const isSearch = (query) => Boolean(query.get("payload") || query.get("error"));
 
 /** The period with which a search starts. It is an ordinary filter, so a bulk action covers the same jobs as the list. */
 export const recentDays = () => ({ from: new Date(state.now - RECENT_MS - (state.now % 60_000)).toJSON() });
+
+/** Returns the address for a text from the search box. It is read as queue/key or label:value only if a job matches it that way. */
+export async function searchTarget(text) {
+  if (/^job_[0-9a-z]{20,}$/.test(text)) return href(`jobs/${text}`);
+  const finds = async (path, query) => (await get(path, query).catch(() => null))?.jobs.length > 0;
+  // A job key may contain a slash or a colon too, so it is tried first.
+  if (/[/:]/.test(text) && !(await finds("jobs:search", { text }))) {
+    const inQueue = /^([A-Za-z0-9][\w.-]*)\/(.+)$/.exec(text);
+    const readings = [inQueue && { queue: inQueue[1], job_key: inQueue[2] }, text.includes(":") && { label: text }];
+    for (const filter of readings.filter(Boolean)) {
+      if (await finds("jobs", { ...filter, limit: 1, view: "basic" })) return href("jobs", { ...filter, for: text });
+    }
+  }
+  return href("search", { for: text });
+}
+
+/** Offers to look for a text from the search box in payloads and in errors. */
+export function SearchOffers({ text, queue }) {
+  const searchIn = (part) => html`<a class="button" href=${href("jobs", { queue, [part]: text, ...recentDays() })}>Search in ${part}s</a>`;
+  return html`<div class="row">${searchIn("payload")}${searchIn("error")}</div>`;
+}
 
 /** Says how far a search has looked and what it cannot see, and offers to go on. */
 export function SearchExtent({ query, order, reached, next, found }) {
@@ -47,10 +69,15 @@ function completeText(query, order) {
   return period ? `${jobs}, due ${period}.` : `${jobs}.`;
 }
 
-/** Returns the names of the tasks that ran in the last hour, as far as the token may list them. */
-export async function taskNames(get, queue) {
-  const page = await get("tasks", { queue, limit: 1000 }).catch(() => null);
-  const names = page?.tasks.map(({ task }) => task) ?? [];
+/** Returns the names of the tasks that ran in the last hour, of the next waiting jobs' tasks, and `exact` if a job has that task. */
+export async function taskNames(get, queue, exact) {
+  const tasksOf = (filter) => get("jobs", { queue, view: "basic", ...filter }).then(({ jobs }) => jobs.map(({ labels }) => labels.task));
+  const lists = await Promise.allSettled([
+    get("tasks", { queue, limit: 1000 }).then(({ tasks }) => tasks.map(({ task }) => task)),
+    tasksOf({ status: ["SCHEDULED", "QUEUED", "RETRYING"], limit: WAITING_JOBS_READ }),
+    exact && tasksOf({ label: `task:${exact}`, limit: 1 }),
+  ]);
+  const names = lists.flatMap(({ value }) => value); // the token may be unable to read some of them
   return [...new Set(names.filter(Boolean))].sort();
 }
 

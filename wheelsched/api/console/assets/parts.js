@@ -3,7 +3,7 @@
 import { h, options } from "./vendor/preact.js";
 import { useLayoutEffect, useRef } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { address, announce, hasScope, href, hrefWith } from "./api.js";
+import { address, announce, hasScope, href, hrefWith, update } from "./api.js";
 import { NONE, fromInput, printable, time, toInput } from "./format.js";
 
 // `this[0] = 3` switches off the cache of htm: elements that it reuses would not follow the shared state.
@@ -209,11 +209,38 @@ export function Checkbox({ label, ...rest }) {
 export function Filter({ name, also, ...rest }) {
   const isInstant = rest.type === "datetime-local";
   const value = address().query.get(name);
+  const shown = (isInstant ? toInput(value) : value) ?? "";
   function apply({ target }) {
+    if (target.value === (rest.value ?? shown)) return;
     const typed = isInstant ? fromInput(target.value) : target.value.trim();
-    location.assign(hrefWith({ [name]: typed, ...(typed && also?.()) }));
+    // Unlike a link, this takes effect at once, so it cannot close a dialog that the same tap opens.
+    history.pushState(null, "", hrefWith({ [name]: typed, ...(typed && also?.()) }));
+    update({});
   }
-  return html`<${Field} value=${isInstant ? toInput(value) : value} onChange=${apply} ...${rest} />`;
+  return html`<${Field} value=${shown} data-applied=${shown} onChange=${apply} ...${rest} />`;
+}
+
+/** Returns the filter that has unapplied text, if the event is a press on a button or a link. */
+function interruptedFilter({ target, ctrlKey, metaKey, shiftKey, isTrusted }) {
+  const field = document.activeElement;
+  const isUnapplied = field?.matches("input[data-applied]") && field.value !== field.dataset.applied;
+  return isUnapplied && isTrusted && !(ctrlKey || metaKey || shiftKey) && target.closest("a, button") ? field : null;
+}
+
+// Leaving a filter applies it, which would move the button from under the finger. So the filter keeps the focus until the click,
+// and that click is repeated on the redrawn page.
+addEventListener("mousedown", (event) => interruptedFilter(event) && event.preventDefault(), true);
+addEventListener("click", applyFilterFirst, true);
+
+function applyFilterFirst(event) {
+  const field = interruptedFilter(event);
+  if (!field) return;
+  const pressed = event.target.closest("a, button");
+  event.preventDefault();
+  event.stopPropagation();
+  field.dispatchEvent(new Event("change"));
+  field.blur();
+  queueMicrotask(() => pressed.click());
 }
 
 /** A form's `onSubmit` that gives its values by name to `handle`. */

@@ -9,22 +9,36 @@ const PAGE_SIZE = 50;
 const BEHIND_AFTER_S = 60;
 const BREAKERS = {
   open: { tone: "bad", meaning: "Calls are held back." },
-  failing: { tone: "bad", meaning: "No response for a day." },
+  failing: { tone: "bad", meaning: "Down for a day, so failures use attempts again." },
   probing: { tone: "warn", meaning: "Single calls are testing it." },
   closed: { tone: "good", meaning: "Calls go through." },
 };
 
+const STATE_FILTERS = {
+  "": "All targets",
+  unhealthy: "Failing",
+  failing: "Down for a day",
+  open: "Breaker open",
+  probing: "Breaker probing",
+  closed: "Breaker closed",
+};
+
 const TARGET_COLUMNS = [
   { title: "Target", look: "long url", cell: ({ target }) => html`<code>${target}</code>` },
-  { title: "Breaker", look: "tight long", cell: breaker },
+  { title: "State", look: "tight long", cell: breaker },
   { title: "Waiting", look: "number", cell: ({ waiting }) => number(waiting) },
   { title: "In flight", look: "number", cell: ({ in_flight }) => number(in_flight) },
   { title: "Failures", look: "number", cell: ({ failures }) => number(failures) },
-  { title: "Last error", look: "rest", cell: ({ last_error }) => last_error },
+  { title: "Last error", look: "rest", cell: lastError },
   { title: "Actions", look: "actions", cell: (target) => html`<${ResetBreakerButton} ...${target} />` },
 ];
 
-function breaker({ state, next_probe_at }) {
+function lastError({ last_error, last_error_at: at }) {
+  return last_error && html`${last_error}${at && html`<small><${Time} at=${at} /> (${relative(at)})</small>`}`;
+}
+
+function breaker({ state, failures, next_probe_at }) {
+  if (state === "closed" && failures) return html`<${Badge} tone="bad">calls fail<//><small>The breaker is closed, so calls go through.</small>`;
   const { tone, meaning } = BREAKERS[state] ?? {};
   return html`<${Badge} tone=${tone}>${state}<//><small>${meaning} ${next_probe_at && `Next probe ${relative(next_probe_at)}.`}</small>`;
 }
@@ -51,14 +65,14 @@ function sinkProblem({ last_error, missed_until }) {
 }
 
 export default function Callbacks({ query }) {
-  const targets = usePoll((get) => get("targets", { ...pick(query, "state", "cursor"), limit: PAGE_SIZE }), 5);
+  const filter = query.get("state") === "unhealthy" ? { failing: true } : pick(query, "state");
+  const targets = usePoll((get) => get("targets", { ...filter, ...pick(query, "cursor"), limit: PAGE_SIZE }), 5);
   const sinks = usePoll((get) => get("sinks", { cursor: query.get("sinks"), limit: PAGE_SIZE }), 5);
-  const states = { "": "Any", ...Object.fromEntries(Object.keys(BREAKERS).map((name) => [name, name])) };
-  const noTargets = query.get("state") ? "No breaker is in this state." : "No URL has been called recently. A job with a target calls one.";
+  const noTargets = query.get("state") ? "No target is in this state." : "No URL has been called recently. A job with a target calls one.";
   const noSinks = "No sinks. A sink receives job events; create one with wheelsched sinks put.";
   return html`
     <${Page} title="Callbacks" note="The hosts that jobs call, and the webhooks that receive events."
-      actions=${html`<${Filter} label="Breaker state" name="state" options=${states} />`}>
+      actions=${html`<${Filter} label="Show" name="state" options=${STATE_FILTERS} />`}>
       <${Listing} title="Targets" poll=${targets} member="targets" columns=${TARGET_COLUMNS} rowKey="target" none=${noTargets} />
       <${Listing} title="Event sinks" poll=${sinks} member="sinks" columns=${SINK_COLUMNS} rowKey="name" none=${noSinks} cursor="sinks" />
     <//>

@@ -7,6 +7,7 @@ import { Empty, JobLink, Loaded, Page, QueueLink, Table, TaskLink, Time, html } 
 import { QueueFilter } from "./queues.js";
 
 const GROUPS_SHOWN = 200;
+const SAMPLE_JOBS = 1000;
 
 const TASK_COLUMN = { title: "Task", look: "names", cell: ({ task, queue }) => (task ? html`<${TaskLink} name=${task} queue=${queue} />` : NONE) };
 const COLUMNS = [
@@ -34,7 +35,10 @@ function actions({ queue, task, source, error_group, error }) {
 }
 
 export default function DeadLetters({ query }) {
-  const poll = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
+  // A sample is shown until the full count arrives, so the page opens equally fast however many jobs have died.
+  const sample = usePoll((get) => get("dead-letters", { ...pick(query, "queue"), sample: SAMPLE_JOBS }), 0, { once: true });
+  const full = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
+  const poll = full.data || full.error ? full : sample;
   const { jobs, is_exact } = poll.data ?? {};
   const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed permanently, grouped by task and error.`;
   return html`<${Page} title="Dead letters" note=${note} actions=${html`<${QueueFilter} />`}><${Loaded} poll=${poll}>${list}<//><//>`;
@@ -48,7 +52,10 @@ function list({ groups }) {
   const more = groups.length - GROUPS_SHOWN;
   return html`
     <${Table} label="Dead letters" columns=${columns} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
-    <small># stands for any number, and … for any text. Groups are recounted every 10 seconds.</small>
+    <small>
+      # stands for any number, and … for any text that has no row of its own. A flow is left out if its dead task is listed. Groups are
+      recounted every 10 seconds.
+    </small>
     ${more > 0 && html`<p class="muted">And ${count(more, "smaller group")}: choose a queue.</p>`}
   `;
 }

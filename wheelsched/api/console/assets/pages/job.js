@@ -11,8 +11,9 @@ import { spaced, time } from "../format.js";
 import { JobActions } from "../job-actions.js";
 import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
-import { Badge, Card, Copy, Facts, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
+import { Badge, Card, Copy, Empty, Facts, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
+import { attemptsUsed, retention, retryText, timeoutText, useQueueSettings } from "../policy.js";
 import { waitsForChildren } from "./jobs.js";
 
 const AHEAD_MAX = 1000;
@@ -27,12 +28,24 @@ export default function Job({ name: id }) {
     ({ job }) => (job.finished_at ? 30 : 2),
   );
   const { job, waiting } = poll.data ?? {};
+  if (job && poll.error?.status === 404) return html`<${Deleted} job=${job} />`;
   const retried = job && isRetriedByCelery(job) && html`<${Badge} tone="warn">Celery retries it<//> `;
   const heading = job && html`<bdi>${job.labels.task || job.queue}</bdi> <${Status} of=${job.status} /> ${retried}<small>${age(job, waiting)}</small>`;
   const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
   return html`
     <${Page} title=${job?.labels.task || "Job"} heading=${heading} note=${note} actions=${job && html`<${JobActions} job=${job} />`}>
       <${Loaded} poll=${poll}>${(data) => html`<${Body} ...${data} />`}<//>
+    <//>
+  `;
+}
+
+/** What remains of a job that was deleted while its page was open. */
+function Deleted({ job: { job_id, queue, labels } }) {
+  return html`
+    <${Page} title=${labels.task || "Job"} heading=${html`<bdi>${labels.task || queue}</bdi> <${Badge}>deleted<//>`} note=${html`<code>${job_id}</code>`}>
+      <${Empty} title="This job was discarded, or its retention has ended">
+        <a href=${href("jobs", { queue })}>View the other jobs of ${queue}</a>
+      <//>
     <//>
   `;
 }
@@ -138,7 +151,7 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
 
 const ATTEMPTS = [
   { title: "Attempt", cell: ({ attempt }) => attempt },
-  { title: "Worker", look: "tight", cell: ({ worker }) => worker ?? NONE },
+  { title: "Worker", look: "anywhere", cell: ({ worker }) => worker ?? NONE },
   { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
   { title: "Took", look: "number", cell: ({ started_at, ended_at }) => took(started_at, ended_at) },
   {
@@ -227,13 +240,6 @@ function Bytes({ title, job, part, blob }) {
   return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? shown}</pre><${Problem} error=${error} /><//>`;
 }
 
-const NO_TIMEOUT_S = 3_153_600_000;
-
-function limitsOf({ retry: { max_attempts, for_s }, timeout_s }) {
-  const each = timeout_s >= NO_TIMEOUT_S ? "without a time limit" : `of at most ${duration(timeout_s)}`;
-  return for_s == null ? `${count(max_attempts, "attempt")} ${each}` : `attempts ${each}, retried for ${duration(for_s)}`;
-}
-
 function Details({ job }) {
   const { job_id, timing, target, labels, data_interval: interval, tasks } = job;
   const facts = {
@@ -247,7 +253,10 @@ function Details({ job }) {
     Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
     Priority: job.priority,
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
-    Limits: !tasks && limitsOf(job),
+    Attempts: !tasks && job.attempt > 0 && attemptsUsed(job),
+    Retries: !tasks && retryText(job.retry),
+    Timeout: !tasks && timeoutText(job.timeout_s),
+    "Kept for": retention(job, useQueueSettings(job.queue)),
     Labels: Object.keys(labels).length && html`<${Labels} of=${labels} all />`,
     "Idempotency key": job.idempotency_key && html`<code>${job.idempotency_key}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,

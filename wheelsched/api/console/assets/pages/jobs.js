@@ -6,8 +6,9 @@ import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
 import { NONE, number, relative, sum, time } from "../format.js";
 import { details } from "../job-details.js";
-import { SearchExtent, TaskFilter, isSearch, recentDays } from "../job-search.js";
+import { SearchExtent, SearchOffers, TaskFilter, isSearch, recentDays } from "../job-search.js";
 import { Empty, Filter, JobLink, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
+import { attemptsUsed } from "../policy.js";
 import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
@@ -44,15 +45,10 @@ const JOB_COLUMNS = [
   { title: "Job", cell: (job) => html`<${JobLink} id=${job.job_id} />` },
   { title: "Queue", cell: (job) => html`<${QueueLink} name=${job.queue} />` },
   { title: "Status", cell: (job) => html`<${Status} of=${job.status} />` },
-  { title: "Attempt", look: "tight", cell: attemptOf },
+  { title: "Attempt", look: "tight", cell: (job) => (job.attempt ? attemptsUsed(job) : NONE) },
   { title: "When", look: "tight long", cell: when },
   { title: "Details", look: "rest", cell: details },
 ];
-
-function attemptOf({ attempt, retry }) {
-  if (!attempt) return NONE;
-  return retry.for_s == null ? `${attempt} of ${Math.max(attempt, retry.max_attempts)}` : attempt;
-}
 
 /** Returns whether a job is a parent whose due time is not known yet. */
 export const waitsForChildren = ({ status, close_by, children }) => status === "SCHEDULED" && Boolean(close_by || children?.unfinished);
@@ -86,15 +82,16 @@ export default function Jobs({ query }) {
       html`<small>Older jobs, whose events have expired, are listed <a href=${hrefWith({ order: "near" })}>by due time</a>.</small>`;
     if (!jobs.length)
       return html`<${NoJobs} query=${query} isFiltered=${filters.length > 0} goesOn=${next} />${older}<${Pager} next=${next} />`;
-    const fresh = poll.newest.jobs.filter((job) => !jobs.some(({ job_id }) => job_id === job.job_id)).length;
     return html`
       ${extent}
-      <${BulkBar} filters=${filters} selected=${selected} fresh=${fresh} clear=${() => select([])} />
       <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...jobColumns(jobs)]} rows=${jobs} rowKey="job_id" />
       ${older}<${Pager} next=${next} />
     `;
   }
 
+  // The bar stays while another list loads, so that a button that is pressed straight after typing a filter is still there.
+  const hasBar = poll.data ? poll.data.jobs.length > 0 : !poll.error;
+  const fresh = poll.newest?.jobs.filter((job) => !poll.data?.jobs.some(({ job_id }) => job_id === job.job_id)).length;
   const actions = html`
     ${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}
     <${EnqueueButton} queue=${query.get("queue")} task=${query.get("task")} />
@@ -105,6 +102,8 @@ export default function Jobs({ query }) {
     <${Page} title="Jobs" note=${note} actions=${actions}>
       <${Tabs} query=${query} />
       <${Filters} query=${query} order=${order} />
+      ${query.get("for") && html`<${SearchOffers} text=${query.get("for")} />`}
+      ${hasBar && html`<${BulkBar} filters=${filters} selected=${selected} fresh=${fresh} clear=${() => select([])} />`}
       <${Loaded} poll=${poll}>${list}<//>
     <//>
   `;
@@ -218,7 +217,7 @@ function NoJobs({ query, isFiltered, goesOn }) {
     return html`<${Empty} title="No unfinished job has this key"><a href=${search}>Search the finished jobs too</a><//>`;
   }
   if (query.has("cursor")) return html`<${Empty} title="No more jobs">The previous page was the last.<//>`;
-  if (isFiltered) return html`<${Empty} title="No job matches">Finished jobs are deleted when their queue's retention expires.<//>`;
+  if (isFiltered) return html`<${Empty} title="No job matches">Finished jobs are deleted when their retention expires.<//>`;
   return html`<${Empty} title="No jobs yet" command="wheelsched jobs create mail --delay 10s">Jobs of all queues are listed here.<//>`;
 }
 

@@ -3,7 +3,7 @@
 import { useState } from "../vendor/hooks.js";
 import { curl, href, showsCluster, usePoll } from "../api.js";
 import { Charts, instantOf } from "../charts.js";
-import { NONE, count, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
+import { NONE, count, countedPeriod, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
 import { Badge, Card, Empty, Facts, Loaded, Page, Time, html, queueName } from "../parts.js";
 
 const TROUBLES_SHOWN = 5;
@@ -36,19 +36,19 @@ async function load(get) {
   return { ...overview, isNew: isIdle && !(await get("jobs", { limit: 1, view: "basic" })).jobs.length };
 }
 
-function verdict({ isNew, trouble, trouble_count, is_loading }) {
+function verdict({ isNew, trouble, trouble_count, jobs, is_loading }) {
   if (isNew) return "No jobs yet";
-  if (is_loading && !trouble.length) return "Loading the backlog";
-  return trouble.length ? count(trouble_count ?? trouble.length, "problem") : "All on time";
+  const findings = [trouble.length && count(trouble_count ?? trouble.length, "problem"), jobs.dead && count(jobs.dead, "dead letter")];
+  return findings.filter(Boolean).join(" and ") || (is_loading ? "Loading the backlog" : "All on time");
 }
 
-function note({ trouble, history, tenant_count, is_loading }) {
+function note({ trouble, history, counted_since, tenant_count, is_loading }) {
   const zone = `${tenant_count ? `The whole cluster, with ${count(tenant_count, "tenant")}. ` : ""}Times in ${viewerZone()}.`;
   if (trouble.length || is_loading || !history) return zone;
   const steps = BACKLOG_S / history.step_s;
   const backlog = history.ready.findLastIndex((_, last) => last >= steps && history.ready.slice(last - steps, last + 1).every(Boolean));
   const death = history.dead.findLastIndex(Boolean);
-  if (backlog < 0 && death < 0) return `No backlog and no dead letter seen in the last hour. ${zone}`;
+  if (backlog < 0 && death < 0) return `No backlog and no new dead letter ${countedPeriod(counted_since)}. ${zone}`;
   return `The last ${backlog > death ? "backlog" : "dead letter"} was at ${time(instantOf(history, Math.max(backlog, death)))}. ${zone}`;
 }
 
@@ -65,7 +65,7 @@ function FirstJob() {
   `;
 }
 
-function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history, is_loading }) {
+function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history, counted_since, is_loading }) {
   const target = (...page) => (tenant_count > 1 ? href("tenants") : href(...page));
   const link = (status, value) => html`<a href=${target("jobs", { status })}>${number(value)}</a>`;
   // Without the last step, which is not over yet.
@@ -78,16 +78,25 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, latene
     Started: lastMinute.length ? `${number(sum(lastMinute) / lastMinute.length / history.step_s)}/s` : NONE,
     Retrying: link("RETRYING", jobs.retrying),
     Scheduled: link("SCHEDULED", jobs.scheduled),
-    "Died, last hour": history ? html`<a href=${target("dead-letters")}>${number(sum(history.dead))}</a>` : NONE,
+    Dead: html`<a href=${target("dead-letters")}>${number(jobs.dead)}</a>`,
   };
   return html`
     ${trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`}
+    ${jobs.dead > 0 && !trouble.some(({ code }) => code === "dying") && html`<${DeadLetters} jobs=${jobs.dead} link=${target("dead-letters")} />`}
     ${is_loading && html`<p role="status">The backlog is still being loaded, so some due jobs count as scheduled.</p>`}
     <${Facts} look="figures" of=${figures} />
     ${tenant_count > 1 && busiest.length > 0 && html`<${Busiest} tenants=${busiest} />`}
     ${history && html`<${Charts} history=${history} />`}
+    <small>The charts show what has happened ${countedPeriod(counted_since)}.</small>
   `;
 }
+
+const DeadLetters = ({ jobs, link }) => html`
+  <div class="notice warn card-head">
+    <p>${count(jobs, "job has", "jobs have")} failed for good, and will not run again without a redrive.</p>
+    <a href=${link}>View dead letters →</a>
+  </div>
+`;
 
 function Busiest({ tenants }) {
   const all = html`<a href=${href("tenants", { order: "load" })}>All by load →</a>`;

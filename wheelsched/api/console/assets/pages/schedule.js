@@ -4,6 +4,7 @@ import { dryRun, pick, usePoll } from "../api.js";
 import { count, duration, errorText, number, spaced, viewerZone } from "../format.js";
 import { Badge, Card, Facts, JobLink, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { PauseButton, pauseText } from "../pause.js";
+import { retention, retryText, templateRetry, timeoutText, useQueueSettings } from "../policy.js";
 import { DeleteScheduleButton, EditScheduleButton } from "../schedule-form.js";
 import { BackfillButton, RunScheduleButton } from "../schedule-runs.js";
 import { reading, skipText } from "./schedules.js";
@@ -73,11 +74,30 @@ function body({ schedule, runs, upcoming }) {
     ${schedule.warnings.length > 0 && html`<div class="notice">${schedule.warnings.map((text) => html`<p>⚑ ${text}</p>`)}</div>`}
     <${Facts} look="figures modest" of=${facts} />
     ${typeof payload?.command === "string" && html`<${Card} title="Command"><pre tabindex="0">${payload.command}</pre><//>`}
+    <${Template} of=${schedule.job_template} />
     <div class="columns uneven">
       <${Card} title="Runs and skips"><${Runs} ...${runs} /><//>
       <${Card} title="Next runs"><${Upcoming} zone=${schedule.time_zone} ...${upcoming} /><//>
     </div>
   `;
+}
+
+const callText = ({ target }) => target?.url && html`<code>${target.method} ${target.url}</code>`;
+
+/** What each run does, and the policies that apply to it. */
+function Template({ of: template }) {
+  const { queue, tasks, priority, timeout_s } = template;
+  const settings = useQueueSettings(queue);
+  const task = ([name, own]) => html`<p>${name} in <${QueueLink} name=${own.queue} /> ${callText(own)}${own.retry && html`<small>${retryText(own.retry)}</small>`}</p>`;
+  const facts = {
+    Target: !tasks && (callText(template) || html`a worker of <${QueueLink} name=${queue} />`),
+    "Flow tasks": tasks && Object.entries(tasks).map(task),
+    Priority: priority,
+    Retries: !tasks && templateRetry(template, settings),
+    Timeout: timeout_s && timeoutText(timeout_s),
+    "Kept for": retention(template, settings),
+  };
+  return html`<${Card} title="Each run"><${Facts} of=${facts} /><//>`;
 }
 
 const RUN_COLUMNS = [

@@ -1,7 +1,7 @@
 // Jobs by the end of their id or by job key, tasks by any part of their names, and queues and schedules by the start of their names.
 
 import { href, hrefWith, seesCluster, usePoll } from "../api.js";
-import { recentDays, taskNames } from "../job-search.js";
+import { SearchOffers, taskNames } from "../job-search.js";
 import { Card, Empty, Loaded, Page, QueueLink, ScheduleLink, Status, Table, TaskLink, TenantLink, html } from "../parts.js";
 import { jobColumns } from "./jobs.js";
 import { QueueFilter } from "./queues.js";
@@ -31,13 +31,13 @@ export default function Search({ query }) {
   }, 30);
   return html`
     <${Page} title="Search" note="Results for “${text}”" actions=${html`<${QueueFilter} />`}>
+      ${text && html`<${SearchOffers} text=${text} queue=${query.get("queue")} />`}
       <${Loaded} poll=${poll}>${(found) => html`<${Results} text=${text} queue=${query.get("queue")} ...${found} />`}<//>
     <//>
   `;
 }
 
 function Results({ text, queue, jobs, tasks, names, next, isExact, elsewhere = [], tenants = [] }) {
-  const searchIn = (part) => html`<a class="button" href=${href("jobs", { queue, [part]: text, ...recentDays() })}>Search in ${part}s</a>`;
   const nothing = html`
     <${Empty} title="Nothing found">
       Search for a job id or its last 8 digits, a whole job key, a label as name:value, a part of a task's name, or the start of a queue's or schedule's name.<br />
@@ -51,7 +51,6 @@ function Results({ text, queue, jobs, tasks, names, next, isExact, elsewhere = [
     ${elsewhere.length > 0 && html`<${Card} title="Jobs of other tenants"><${Table} label="Jobs of other tenants" columns=${ELSEWHERE_COLUMNS} rows=${elsewhere} /><//>`}
     ${tenants.length > 0 && html`<${Card} title="Tenants"><${Table} label="Tenants" columns=${TENANT_COLUMNS} rows=${tenants} /><//>`}
     ${!jobs.length && !names.length && !elsewhere.length && !tenants.length && !tasks.length && nothing}
-    ${text && html`<div class="row">${searchIn("payload")}${searchIn("error")}</div>`}
     ${!isExact && html`<small>Older jobs may have this job key too. ${!queue && "Choose a queue to search further back."}</small>`}
     ${next && html`<small>Not all job ids were searched. <a href=${hrefWith({ cursor: next })}>Continue the search</a></small>`}
     ${!jobs.length && html`<small><a href=${href("jobs", { queue, task: text })}>List the jobs of the task with this name</a></small>`}
@@ -79,7 +78,7 @@ async function findInCluster(get, query, known) {
 }
 
 async function findTasks(get, queue, text) {
-  const names = text ? await taskNames(get, queue) : [];
+  const names = text ? await taskNames(get, queue, text) : [];
   return names.filter((name) => name.toLowerCase().includes(text.toLowerCase())).map((name) => ({ name, queue }));
 }
 

@@ -2,7 +2,7 @@
 
 import { href, pick, usePoll } from "../api.js";
 import { EnqueueButton } from "../enqueue.js";
-import { NONE, duration, number, relative } from "../format.js";
+import { NONE, countedPeriod, duration, number, relative } from "../format.js";
 import { Empty, Filter, Loaded, Page, Pager, QueueLink, Table, TaskLink, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
@@ -50,18 +50,20 @@ export default function Tasks({ query }) {
     <${QueueFilter} /><${Filter} label="Order" name="order" options=${orders} /><${EnqueueButton} queue=${query.get("queue")} />
   `;
   const { weight } = Object.hasOwn(ORDERS, query.get("order")) ? ORDERS[query.get("order")] : ORDERS[""];
+  const note = poll.data && `Attempts ${countedPeriod(poll.data.counted_since)}, and how long they took.`;
   return html`
-    <${Page} title="Tasks" note="Attempts in the last hour, and how long they took." actions=${actions}>
+    <${Page} title="Tasks" note=${note} actions=${actions}>
       <${Loaded} poll=${poll}>${(page) => list(page, weight)}<//>
     <//>
   `;
 }
 
-function list({ tasks, next_cursor }, weight) {
+function list({ tasks, counted_since, next_cursor }, weight) {
   if (!tasks.length) {
     return html`
-      <${Empty} title="No task has run in the last hour" command="wheelsched jobs create mail --label task=welcome">
-        A job's task is the value of its task label, which the SDKs set for functions and named handlers.
+      <${Empty} title="No task has run ${countedPeriod(counted_since)}" command="wheelsched jobs create mail --label task=welcome">
+        A job's task is the value of its task label, which the SDKs set for functions and named handlers. Earlier and waiting
+        jobs are under <a href=${href("jobs")}>Jobs</a>.
       <//>
     `;
   }

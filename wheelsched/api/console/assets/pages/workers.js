@@ -1,7 +1,7 @@
 // The workers that were seen recently.
 
 import { href, pick, state, usePoll } from "../api.js";
-import { number, relative, secondsBetween, sum } from "../format.js";
+import { NONE, number, relative, secondsBetween, sum } from "../format.js";
 import { Badge, Empty, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
 
 const QUEUES_SHOWN = 8;
@@ -11,7 +11,7 @@ const SILENT_AFTER_S = 90;
 const COLUMNS = [
   { title: "Worker", look: "long names", cell: ({ worker }) => html`<strong>${worker}</strong>` },
   { title: "State", cell: condition },
-  { title: "Running", look: "number", cell: (worker) => usage([worker]) },
+  { title: "Running", look: "number", cell: (worker) => (worker.is_stopped ? NONE : usage([worker])) },
   {
     title: "Last seen",
     look: "tight long",
@@ -20,7 +20,8 @@ const COLUMNS = [
   { title: "Queues", look: "rest", cell: queueLinks },
 ];
 
-export const isPresent = ({ running, last_seen_at }) => running > 0 || secondsBetween(last_seen_at, state.now) <= SILENT_AFTER_S;
+export const isPresent = ({ running, last_seen_at, is_stopped }) =>
+  running > 0 || (!is_stopped && secondsBetween(last_seen_at, state.now) <= SILENT_AFTER_S);
 
 /** Returns the running jobs of these workers, and their slots if all have reported them, as in "1 of 6". */
 export function usage(workers) {
@@ -29,7 +30,8 @@ export function usage(workers) {
 }
 
 function condition(worker) {
-  const { running, slots } = worker;
+  const { running, slots, is_stopped } = worker;
+  if (is_stopped) return html`<${Badge}>stopped<//>`;
   if (running) return html`<${Badge} tone="busy">${slots && running >= slots ? "full" : "working"}<//>`;
   return html`<${Badge} tone=${isPresent(worker) ? "good" : "warn"}>${isPresent(worker) ? "idle" : "not polling"}<//>`;
 }
@@ -41,10 +43,15 @@ function queueLinks({ queues }) {
 }
 
 export default function Workers({ query }) {
-  const poll = usePoll((get) => get("workers", { ...pick(query, "cursor"), limit: 100 }), 5);
-  const running = html`<a class="button" href=${href("jobs", { status: "RUNNING" })}>View running jobs</a>`;
+  const poll = usePoll((get) => get("workers", { ...pick(query, "queue", "cursor"), limit: 100 }), 5);
+  const queue = query.get("queue");
+  const actions = html`
+    ${queue && html`<a href=${href("workers")}>All workers</a>`}
+    <a class="button" href=${href("jobs", { queue, status: "RUNNING" })}>View running jobs</a>
+  `;
+  const note = `Named workers that asked for jobs${queue ? ` of ${queue}` : ""} in the last 10 minutes, or are running one.`;
   return html`
-    <${Page} title="Workers" note="Named workers that asked for jobs in the last 10 minutes, or are running one." actions=${running}>
+    <${Page} title="Workers" note=${note} actions=${actions}>
       <${Loaded} poll=${poll}>${list}<//>
     <//>
   `;
