@@ -94,7 +94,7 @@ async def test_a_job_shows_its_policies_its_exact_numbers_and_its_end(node, page
     number = "1234567890.123456789012"
     await send(page, node, "POST", "jobs", '{"queue": "pay", "retry": {"delays_s": [5, 5400]}, "retention_s": 3600}')
     (first,) = await node.client.claim("pay")
-    await send(page, node, "POST", f"attempts/{first.lease_token}:checkpoint", f'{{"checkpoint": {{"total": {number}}}}}')
+    await send(page, node, "POST", f"attempts/{first.lease_token}:checkpoint", f'{{"state": {{"total": {number}}}}}')
     await node.client.complete(first.lease_token, "fatal_failure")
     await node.client.jobs.redrive(first.job_id)
     await node.advance(s=1)

@@ -238,7 +238,6 @@ function applyFilterFirst(event) {
   const pressed = event.target.closest("a, button");
   event.preventDefault();
   event.stopPropagation();
-  field.dispatchEvent(new Event("change"));
   field.blur();
   queueMicrotask(() => pressed.click());
 }
