@@ -252,7 +252,7 @@ class TestOneWorker:
         ]
         subprocess.run(command, check=True, capture_output=True)
         job = client.schedules.run("tick")
-        assert client.jobs.get(job.job_id).retry.max_attempts > 1  # A worker that dies with it prefetched uses one up.
+        assert client.jobs.get(job.job_id).retry["max_attempts"] > 1  # A worker that dies with it prefetched uses one up.
         shop.wait_for_runs(f"imported {uuid.UUID(job.job_id.removeprefix('job_'))}")
 
     def test_a_job_from_the_console_runs_the_task_in_its_label(self, shop, client):
