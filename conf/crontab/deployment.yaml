@@ -11,7 +11,7 @@ spec:
     metadata:
       labels: {app: shop-cron}
     spec:
-      terminationGracePeriodSeconds: 43260 # a command's default time limit of twelve hours, and a minute
+      terminationGracePeriodSeconds: 86400 # must cover the longest command
       shareProcessNamespace: true # reaps the processes that commands leave behind
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}

@@ -123,23 +123,15 @@ def test_a_long_command_outlasts_an_outage(tmp_path, stack, node_count, fault):
 
 
 @pytest.mark.parametrize("queue", ["forbid", "exec"])
-def test_a_reload_signal_ends_neither_the_worker_nor_its_command(tmp_path, stack, node, queue):
+@pytest.mark.parametrize("name", ["SIGUSR2", "SIGHUP"])
+def test_a_reload_signal_ends_neither_the_worker_nor_its_command(tmp_path, stack, node, queue, name):
     site = Site(tmp_path, [node.url], stack)
-    worker, job = site.start_worker(queue), site.run(queue)
-    worker.send_signal(signal.SIGUSR2)
+    # The test run may have inherited nohup's setting.
+    worker = site.start_worker(queue, cli=cli_after("import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL)"))
+    job = site.run(queue)
+    worker.send_signal(signal.Signals[name])
     if queue != "exec":
         wait(lambda: "crontab_reloaded" in site.log(queue))
     worker.terminate()
     site.check_success(job)
     assert worker.wait(60) == 0
-
-
-@pytest.mark.parametrize("queue", ["allow", "exec"])
-def test_sighup_ends_the_worker_and_its_command(tmp_path, stack, node, queue):
-    site = Site(tmp_path, [node.url], stack)
-    # The test run may have inherited nohup's setting.
-    worker = site.start_worker(queue, cli=cli_after("import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL)"))
-    job = site.run(queue)
-    worker.send_signal(signal.SIGHUP)
-    assert worker.wait(60) == -signal.SIGHUP
-    wait(lambda: not is_running(*site.pids(job)))

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import tempfile
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from http_calls import wait_until
 
 from tests.harness.command_workers import PYTHON_CLI, command_worker
 from wheelsched.client import Client
+from wheelsched.commands.crontab_file import CrontabFile
 
 CRON = shutil.which("cron")
 pytestmark = [pytest.mark.linux, pytest.mark.skipif(not CRON or os.geteuid() != 0, reason="needs root and Debian's cron")]
@@ -36,6 +38,7 @@ ada echo piped | PROBE
 ada cd /usr && V_INLINE=1 PROBE > /dev/null 2>&1
 ada false || PROBE background &
 ada PROBE grüße 日本語%ünïcode
+TZ=Asia/Tokyo
 V_PLAIN=one
 V_SPACED = two  words
 V_QUOTED="  padded"
@@ -55,11 +58,12 @@ ada PROBE ~
 LOGNAME=someone
 ada PROBE
 """
+BAD_LINES = ("export V_DIR=/srv", 'V_DIR="/srv', 'V_DIR="/srv" # a comment', "61 * * * * root true", "* * * * * no-such-user true")
 PROBE = """#!/bin/sh
 record=$(dirname "$0")/seen/$1
 {
   printf '[%s]\\n' "$@"; cat; echo '[end of input]'; pwd; id
-  env | grep -E '^(V_.*|HOME|SHELL|LOGNAME|MAILTO)=' | sort
+  env | grep -E '^(V_.*|TZ|HOME|SHELL|LOGNAME|MAILTO)=' | sort
 } > "$record.part" && mv "$record.part" "$record.done"
 """
 # The machine's own crontabs, spool and pid file are hidden. The pid namespace ends every process with the test.
@@ -117,3 +121,35 @@ def test_commands_see_the_same_arguments_input_directory_user_and_variables(node
             client.schedules.run(schedule.name)
         assert take_records(folder) == expected
     assert len(expected) >= 20 and "4002(reports)" in expected[2]
+
+
+@pytest.mark.parametrize("when", ["@reboot", pytest.param("hours", marks=pytest.mark.soak)])
+def test_a_bad_line_stops_the_file_and_tz_moves_no_line(node, folder, tmp_path, when):
+    """Both run in UTC, and each timed line covers two hours. The soak case waits for cron's next minute."""
+    now = datetime.now(UTC)
+    here, tokyo = (f"* {(now + timedelta(hours=ahead)).hour},{(now + timedelta(hours=ahead + 1)).hour} * * *" for ahead in (0, 9))
+    good = f"TZ=Asia/Tokyo\nV_DIR=/srv\n{here} root {folder}/probe 1 $V_DIR 5\\%%input\n{tokyo} root {folder}/probe 2\n"
+    bad = [f"{line}\n{here} root {folder}/probe {number}\n" for number, line in enumerate(BAD_LINES, 3)]
+    (folder / "etc/cron.d").mkdir(mode=0o755)
+    for path, text in {"crontab": good, **{f"cron.d/bad{number}": text for number, text in enumerate(bad)}}.items():
+        (folder / "etc" / path).write_text(text if when == "hours" else text.replace(here, when).replace(tokyo, "#"))
+        (folder / "etc" / path).chmod(0o644)
+    enter = ["unshare", "--mount", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", ENTER, folder]
+    with subprocess.Popen([*enter, CRON, "-f", "-L", "0"], env={"PATH": os.environ["PATH"], "TZ": "UTC"}) as cron:
+        try:
+            wait_until((folder / "seen/1.done").exists, timeout_s=150)
+        finally:
+            cron.kill()
+    assert [path.name for path in folder.glob("seen/*")] == ["1.done"]
+    expected = (folder / "seen/1.done").read_text()
+    (folder / "seen/1.done").unlink()
+
+    file = CrontabFile(path=folder / "ours", queue="cron", zone="UTC", system=True)
+    assert all(file.parse(text).is_unusable for text in bad)
+    assert [(each.cron, each.time_zone) for each in file.parse(good).schedules] == [(here, "UTC"), (tokyo, "UTC")]
+    if when == "hours":
+        file.path.write_text(good)
+        cli = [*enter, "setpriv", "--groups=0", *PYTHON_CLI]
+        with command_worker(node.url, tmp_path / "log", "crontab", "cron", file.path, "--system", "--zone", "UTC", cli=cli):
+            wait_until((folder / "seen/1.done").exists, timeout_s=150)
+        assert {path.name: path.read_text() for path in folder.glob("seen/*.done")} == {"1.done": expected}

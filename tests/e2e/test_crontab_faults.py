@@ -139,6 +139,7 @@ def test_no_occurrence_starts_twice_and_each_that_did_not_succeed_is_visible(tmp
     times = defaultdict(list)
     for job in jobs:
         is_truthful = {"SUCCEEDED": job.job_id in ends, "DEAD": job.job_id in dead_letters, "SKIPPED": job.job_id not in starts}
+        is_truthful["CANCELLED"] = job.job_id not in starts and (job.last_error or {}).get("type") == "Superseded"
         assert is_truthful.get(job.status), job
         if job.trigger != "manual":
             times[job.schedule].append(job.scheduled_for)

@@ -46,7 +46,7 @@ with Client(URL) as client, tempfile.TemporaryDirectory() as folder:
         worker.wait()
     assert [schedule.paused for schedule in schedules()] == [True, False, False]
     if STAGE == "finish":
-        assert [(each.name, each.version) for each in schedules()] == [(each.name, each.version) for each in before]
+        assert [(each.name, each.created_at) for each in schedules()] == [(each.name, each.created_at) for each in before]
         # The node may not call loopback, so the error names the address that it would have called.
         (callback,) = client.jobs.iterate(queue="moved")
         client.jobs.run(callback.job_id)

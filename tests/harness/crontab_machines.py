@@ -8,9 +8,10 @@ import importlib.util
 import subprocess
 import sys
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from tests.harness.releases import ROOT, release_tree
+from wheelsched.cron.importers import read_crontab
 from wheelsched.worker.attempt import retry_rules
 
 
@@ -27,7 +28,19 @@ def crontab_code(release=None):
             with patch.object(retry_rules, "SERVER_POLICY", {"max_attempts": 6}, create=True):  # release 0.6.0 imports this
                 spec.loader.exec_module(modules[part])
     modules["app"]._run, modules["app"].Launcher = _run_at_once, lambda *_, **__: None
+    if release:
+        modules["file"].read_crontab = _read_as_released
+    else:
+        modules["app"]._give_way_to_later_run = AsyncMock()  # The tests let runs wait for hours, and judge each.
     return SimpleNamespace(**modules)
+
+
+def _read_as_released(*arguments, **options):
+    plan = read_crontab(*arguments, **options)
+    for schedule in plan.schedules:
+        schedule.job_template["payload"]["command"] = schedule.source_name
+        schedule.job_template["timeout_s"] = 43_200
+    return plan
 
 
 async def _run_at_once(launcher, job, entry, **_):

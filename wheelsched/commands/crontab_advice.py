@@ -20,8 +20,7 @@ _REWORDINGS: Final = {
     r"use start_at and end_at for the year": "let the command check for the year",
     r"write '[^']*(#|\dL|\dW|\bL|\bH\b)[^']*'": "write five fields without H, L, W or #",
     r"or import the output of": "or use the output of",
-    r"are imported without": "run without",
-    r"store large arguments elsewhere and pass a reference": "move the command, its input or its variables into a script",
+    r"store large arguments elsewhere and pass a reference": "move the command or its input into a script",
     r"a handler's result and error are kept with the job": (
         "a command's output is kept in its job's log, and wheelsched check can mail failures"
     ),

@@ -19,13 +19,15 @@ from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
-from wheelsched.cron.importers.crontab import read_variable
+from wheelsched.cron.importers.crontab import SET_ON_WORKER, read_variable
 from wheelsched.cron.long_steps import without_long_steps
 from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 from wheelsched.worker.options import UsageError
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
 
 FILE_BYTES_MAX: Final = MIB
+# Stored digests were made with this timeout. With another, every line would count as edited, and lose what `schedules set` has changed.
+DIGEST_TIMEOUT_S: Final = 43_200
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -38,7 +40,7 @@ class CrontabLine:
 
     def definition(self, name: str) -> str:
         """Return the digest that its schedule's definition has under `name`."""
-        return (_marked(structs.replace(self.schedule, name=name), None).labels or {})[DEFINITION_LABEL]
+        return (_marked(structs.replace(self.schedule, name=name, timeout_s=DIGEST_TIMEOUT_S), None).labels or {})[DEFINITION_LABEL]
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -49,13 +51,13 @@ class CrontabVersion:
     plan: ImportPlan
     entries: Mapping[str, CrontabEntry]
     schedules: Sequence[NewSchedule]
-    bad_lines: Sequence[str]
+    has_bad_lines: bool
     without_account: Sequence[CrontabEntry]
 
     @property
     def is_unusable(self) -> bool:
-        """Whether the file is empty or has only bad lines, which is probably an accident. Commenting out every line is not."""
-        return not self.text.strip() or (bool(self.bad_lines) and not self.entries)
+        """Whether the file has a bad line, or is empty, which is probably an accident. Commenting out every line is not."""
+        return self.has_bad_lines or not self.text.strip()
 
     def differs_in_format(self, other: CrontabVersion) -> bool:
         """Return whether one version's entries were read with a user column, and the other's without."""
@@ -74,10 +76,6 @@ class CrontabVersion:
                 return True
         return False
 
-    def has_mistyped(self, command: str) -> bool:
-        """Return whether a bad line has this command, which has then not been removed."""
-        return any(command in line.replace("\\%", "%") for line in self.bad_lines)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CrontabFile:
@@ -90,7 +88,6 @@ class CrontabFile:
     system: bool | None = None
     overlap: OverlapPolicy | None = None
     shadow: bool = False
-    strict: bool = False
 
     def read(self) -> str:
         """Return the file's text, or raise `UsageError`."""
@@ -113,10 +110,10 @@ class CrontabFile:
         without_account = []
         for place, line in lines.items():
             if variable := read_variable(line):
-                variables = {**variables, variable[0]: variable[1]}
+                variables[variable[0]] = variable[1]
             elif planned := planned_at.get(place):
                 payload = planned.job_template["payload"]
-                entry = CrontabEntry(payload["command"], payload.get("stdin", ""), payload.get("user"), variables)
+                entry = CrontabEntry(planned.source_name, payload.get("stdin", ""), payload.get("user"), dict(variables))
                 try:
                     entry.account()
                 except LookupError as error:
@@ -124,13 +121,12 @@ class CrontabFile:
                     without_account.append(entry)
                 else:
                     entries[planned.name] = entry
-                    usable.append(_without_secrets(planned))
-        # The notes about payload.env quote the variables' values.
-        notes = tuple(replace(note, remedy=reworded(note.remedy)) for note in plan.notes if "payload.env" not in note.what)
+                    usable.append(_as_stored(planned))
+        notes = tuple(replace(note, remedy=reworded(note.remedy)) for note in plan.notes if note.remedy != SET_ON_WORKER)
         plan = replace(plan, schedules=tuple(usable), problems=tuple(problems), notes=notes)
-        # `@reboot` is no typing mistake, and often repeats a scheduled command.
-        bad_lines = [line for problem in problems if not (line := lines[problem.place]).startswith("@reboot")]
-        return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], bad_lines, without_account)
+        # `@reboot` is no mistake, and the other lines do not depend on it.
+        has_bad_lines = any(not lines[problem.place].startswith("@reboot") for problem in problems)
+        return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], has_bad_lines, without_account)
 
     def _schedule(self, planned: ScheduleToImport) -> NewSchedule:
         assert planned.missed_runs is not None
@@ -148,13 +144,15 @@ class CrontabFile:
             # A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not
             # retry a failed command whose job has this default.
             retry={"max_attempts": DEFAULT_ATTEMPTS},
-            overlap=self.overlap,
+            overlap=self.overlap if planned.overlap is None else "forbid",
             shadow=self.shadow,
         )
 
 
-def _without_secrets(planned: ScheduleToImport) -> ScheduleToImport:
+def _as_stored(planned: ScheduleToImport) -> ScheduleToImport:
     """Leave only the command and the user in the payload, where they tell people what the job is."""
-    payload = {name: value for name, value in planned.job_template["payload"].items() if name in ("command", "user")}
+    payload = {"command": planned.source_name}
+    if user := planned.job_template["payload"].get("user"):
+        payload["user"] = user
     warnings = tuple(reworded(warning) for warning in planned.warnings)
     return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)

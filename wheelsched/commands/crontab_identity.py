@@ -280,7 +280,7 @@ class _Family:
     def _bind_in_order(self, schedules: list[Schedule], lines: list[CrontabLine], *, is_guess: bool) -> None:
         numbered = {line.schedule.name for line in lines}
         if len(schedules) > len(lines) and numbered <= {each.name for each in schedules}:
-            schedules = [each for each in schedules if each.name in numbered]  # A mistyped line keeps its number.
+            schedules = [each for each in schedules if each.name in numbered]  # The numbers are the best guess.
         for schedule, line in zip(schedules, lines, strict=False):
             del self._free_schedules[schedule.name], self._free_lines[line.place]
             names, labels = self._names_for(schedule), {}

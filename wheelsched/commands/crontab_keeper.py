@@ -65,7 +65,7 @@ class CrontabKeeper:
             return entry
         now_s = time.monotonic()
         for bindings, until_s in [] if is_repeat else reversed(self._removed):
-            if now_s < until_s and (entry := _entry_in(bindings, name, labels)) and not self._crontab.has_mistyped(entry.command):
+            if now_s < until_s and (entry := _entry_in(bindings, name, labels)):
                 return entry
         if now_s < self._refresh_at_s or family_of(name) not in map(family_of, self._crontab.entries):
             return None
@@ -73,15 +73,16 @@ class CrontabKeeper:
         self._refresh_at_s = now_s + POLL_S
         return _entry_in(await self._schedules.bindings(self._crontab, refresh=True), name, labels)
 
-    async def allows_overlap(self, name: str) -> bool:
+    @property
+    def schedules(self) -> CrontabSchedules:
         assert self._schedules is not None, "the worker starts `run` before it claims"
-        return await self._schedules.allows_overlap(name)
+        return self._schedules
 
     async def run(self, client: AsyncClient) -> None:
         """Keep the schedules in step with the file until cancelled. Raise the server's error if it rejects the first version for good."""
         schedules = CrontabSchedules(client, self._file)
         if not self._is_current:
-            self._ignore("it has no usable entries")
+            self._ignore("it is empty")
         while True:
             await self.update_schedules(schedules)
             await asyncio.sleep(POLL_S)
@@ -124,18 +125,16 @@ class CrontabKeeper:
         for problem in crontab.plan.problems:
             log.warning("crontab_problem", problem=str(problem))
         if crontab.is_unusable:
-            self._ignore(why_unusable)
+            self._ignore("it has a bad line" if crontab.has_bad_lines else why_unusable)
         elif crontab.differs_in_format(self._crontab):
             self._ignore("it seems to have gained or lost a user column; correct the edit, or restart with --system or --user-format")
-        elif self._file.strict and crontab.plan.problems:
-            self._ignore("it has problems, and --strict is set")
         else:
             self._load(crontab)
 
     async def _read(self) -> tuple[str, str]:
         """Return the file's text, and the reason to give if that is unusable."""
         try:
-            return await asyncio.to_thread(self._file.read), "it has no usable entries"
+            return await asyncio.to_thread(self._file.read), "it is empty"
         except UsageError as error:
             return "", str(error)
 

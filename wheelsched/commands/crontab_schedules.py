@@ -7,6 +7,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, Final
 
 import structlog
@@ -23,7 +24,8 @@ from wheelsched.commands.crontab_identity import (
     family_of,
     line_id,
 )
-from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_locks, warn_of_lost_run, warn_of_lost_settings, warn_of_pauses
+from wheelsched.commands.crontab_upgrade import UNLIMITED_LABEL, check_not_moved, upgrade_of
+from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_lost_run, warn_of_lost_settings, warn_of_pauses
 from wheelsched.core.errors import (
     CredentialInPayload,
     Forbidden,
@@ -36,7 +38,7 @@ from wheelsched.core.errors import (
     VersionMismatch,
     WheelschedError,
 )
-from wheelsched.worker.tasks.schedules import APP_LABEL, _has_definition, _marked, _store
+from wheelsched.worker.tasks.schedules import APP_LABEL, DEFINITION_LABEL, _has_definition, _store
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -45,20 +47,32 @@ _PAGE_SIZE: Final = 500
 _POLICY_WAIT_S: Final = 1.0
 # An edited command gets a new schedule. That swap waits for a run that is due this soon, which could otherwise fall between the two.
 _SWAP_MARGIN_S: Final = 5.0
+BY_TIMETABLE: Final = ("on_time", "catch_up")
+_WILL_HAVE_RUN: Final = ("QUEUED", "RUNNING", "RETRYING", "SUCCEEDED", "DEAD")
+_LATER_RUNS_READ: Final = 20  # The latest few may be manual runs.
 # Sending the same line again would not help.
 _REJECTIONS: Final = (CredentialInPayload, Forbidden, InvalidRequest, InvalidSchedule, PayloadTooLarge)
 
 
+@dataclass(frozen=True, slots=True)
+class _Patch:
+    """All the labels that a stored schedule must have, and the other fields to change."""
+
+    stored: Schedule
+    labels: Mapping[str, str]
+    fields: Mapping[str, Any] = field(default_factory=dict)
+
+
 @dataclass(slots=True)
 class _Changes:
-    """What must be stored, relabelled and deleted.
+    """What must be stored, patched and deleted.
 
     `lost` schedules have just lost their lines, `taken` ones belong to another queue, and `live` ones are left alone in a shadow trial.
     """
 
     bindings: Mapping[str, LineBinding]
     to_store: list[NewSchedule] = field(default_factory=list)
-    to_relabel: list[tuple[Schedule, Mapping[str, str]]] = field(default_factory=list)
+    to_patch: list[_Patch] = field(default_factory=list)
     to_delete: list[Schedule] = field(default_factory=list)
     lost: list[Schedule] = field(default_factory=list)
     taken: list[Schedule] = field(default_factory=list)
@@ -115,16 +129,14 @@ class CrontabSchedules:
         self._warn(changes)
         # Deleting comes first, so that the old and the new form of a command never both run.
         await self._delete(changes.to_delete)
-        failures = await self._relabel(changes.to_relabel)
+        failures = await self._patch(changes.to_patch)
         if changes.to_store:
             failures += [(schedule.name, error) for schedule, error in await _store(self._client, changes.to_store, keep_edits=True)]
         self._on_failures(failures, changes.bindings, is_first=is_first)
-        if changes.to_store or changes.to_relabel:
+        if changes.to_store or changes.to_patch:
             # Another machine may have stored another version meanwhile.
             await self._delete((await self._compare(crontab)).to_delete)
         self._differences = set()
-        overlapping = {name for name, stored in self._stored.items() if _allows_overlap(stored)}
-        warn_of_locks(binding.line for name, binding in changes.bindings.items() if name in overlapping)
         warn_of_pauses(await self.paused_lines(crontab))
         log.info("crontab_stored", schedules=len(crontab.schedules), changed=len(changes.to_store))
 
@@ -142,7 +154,7 @@ class CrontabSchedules:
         """
         changes = await self._compare(crontab)
         names = {schedule.name for schedule in changes.to_store} | {schedule.name for schedule in changes.to_delete}
-        names |= {stored.name for stored, labels in changes.to_relabel if _differs_beyond_values(stored.labels, labels)}
+        names |= {each.stored.name for each in changes.to_patch if _differs_beyond_values(each.stored.labels, each.labels)}
         if names and names <= self._rejected:
             return True
         names -= self._rejected
@@ -162,6 +174,17 @@ class CrontabSchedules:
             return self._file.overlap in (None, "allow")
         return _allows_overlap(stored)
 
+    async def later_run(self, name: str, labels: Mapping[str, str], *, after: datetime, before: datetime) -> str | None:
+        """Return the id of a line's run that came due between two times, and stands in for the earlier ones."""
+        runs = await self._client.jobs.list(
+            schedule=name, status=_WILL_HAVE_RUN, from_at=after, to_at=before, order="desc", view="basic", limit=_LATER_RUNS_READ
+        )
+        for run in runs.items:
+            if run.trigger in BY_TIMETABLE and run.fire_at > after and line_id(run.labels) == line_id(labels):
+                stored = await self.get(name)
+                return None if stored is not None and stored.missed_runs == "run_all" else run.job_id
+        return None
+
     async def _compare(self, crontab: CrontabVersion) -> _Changes:
         await self._read(crontab)
         changes = _Changes(self._assignment.bindings)
@@ -173,13 +196,16 @@ class CrontabSchedules:
                 changes.taken.append(stored)
             elif not self._may_change(stored):
                 changes.live.append(stored.name)
+            elif self._owns(stored) and (fields := upgrade_of(stored, binding.line, self._file)) is not None:
+                marks = {DEFINITION_LABEL: binding.line.definition(name), UNLIMITED_LABEL: "true"}
+                changes.to_patch.append(_Patch(stored, _with_identity(stored, binding.labels) | marks, fields))
             elif not _has_definition(stored, wanted):
                 changes.to_store.append(wanted)
             elif _with_identity(stored, binding.labels) != stored.labels:
-                changes.to_relabel.append((stored, binding.labels))
+                changes.to_patch.append(_Patch(stored, _with_identity(stored, binding.labels)))
         for name, labels in self._assignment.leftovers.items():
             stored = self._stored[name]
-            if not self._owns(stored) or not self._may_change(stored) or crontab.has_mistyped(_command_of(stored)):
+            if not self._owns(stored) or not self._may_change(stored):
                 continue
             # If a paused schedule were deleted, a machine that still has its line would create it again, without the pause.
             if not stored.paused:
@@ -187,7 +213,7 @@ class CrontabSchedules:
             if REMOVED_LABEL not in stored.labels:
                 changes.lost.append(stored)
                 if stored.paused:
-                    changes.to_relabel.append((stored, labels))
+                    changes.to_patch.append(_Patch(stored, _with_identity(stored, labels)))
         return changes
 
     async def _read(self, crontab: CrontabVersion, *, if_unread: bool = False) -> None:
@@ -219,14 +245,14 @@ class CrontabSchedules:
             if (cursor := page.next_cursor) is None:
                 return found
 
-    async def _relabel(self, changes: list[tuple[Schedule, Mapping[str, str]]]) -> list[tuple[str, WheelschedError]]:
-        """Change only the identity labels, which keeps manual settings. Return the failures."""
+    async def _patch(self, patches: list[_Patch]) -> list[tuple[str, WheelschedError]]:
+        """Change only some fields of each schedule, which keeps manual settings. Return the failures."""
         failures: list[tuple[str, WheelschedError]] = []
-        for stored, identity in changes:
-            labels = _with_identity(stored, identity)
+        for patch in patches:
+            stored, labels = patch.stored, dict(patch.labels)
             exactly: dict[str, Any] = dict.fromkeys(stored.labels) | labels  # Identity labels are kept unless they are set to None.
             try:
-                await self._client.schedules.set(stored.name, labels=exactly, if_version=stored.version)
+                await self._client.schedules.set(stored.name, labels=exactly, if_version=stored.version, **patch.fields)
             except (VersionMismatch, NotFound):
                 # Usually, another machine has just made the same change.
                 if (current := await self.get(stored.name)) is None or current.labels != labels:
@@ -270,6 +296,9 @@ class CrontabSchedules:
     def _check_clashes(self, crontab: CrontabVersion, changes: _Changes) -> None:
         if changes.taken:
             raise NameTaken(_describe_taken(changes.taken[0], changes))
+        for name, binding in changes.bindings.items():
+            if name in self._stored:
+                check_not_moved(self._stored[name], binding.line, self._file)
         if not changes.lost or not set(map(family_of, self._stored)).isdisjoint(map(family_of, crontab.entries)):
             return
         # A file that shares neither its name nor an entry with the stored one is no new version of it, and must not delete its schedules.
@@ -283,8 +312,8 @@ class CrontabSchedules:
         log.warning("crontab_replaced", schedules=[schedule.name for schedule in changes.lost], remedy=remedy)
 
     def _labelled(self, binding: LineBinding) -> NewSchedule:
-        marked = _marked(replace(binding.line.schedule, name=binding.name), self._owner)
-        return replace(marked, labels={**(marked.labels or {}), FILE_LABEL: self._file_name, **binding.labels})
+        marks = {DEFINITION_LABEL: binding.line.definition(binding.name), APP_LABEL: self._owner, UNLIMITED_LABEL: "true"}
+        return replace(binding.line.schedule, name=binding.name, labels={**marks, FILE_LABEL: self._file_name, **binding.labels})
 
     def _owns(self, stored: Schedule) -> bool:
         return stored.labels.get(APP_LABEL) == self._owner
@@ -309,13 +338,6 @@ def _allows_overlap(stored: Schedule) -> bool:
 def _describe_taken(stored: Schedule, changes: _Changes) -> str:
     place = changes.bindings[stored.name].line.place
     return f"{place}: the schedule {stored.name} belongs to the queue {stored.queue}; use that queue, or give this crontab a --prefix"
-
-
-def _command_of(stored: Schedule) -> str:
-    """Return the command that a schedule shows, or "" if someone has replaced its payload."""
-    with suppress(LookupError, TypeError):
-        return str(stored.payload["command"])
-    return ""
 
 
 def _time_to_imminent_runs_s(schedules: list[Schedule]) -> float:

@@ -1,16 +1,16 @@
-"""Explains the surprises in storing a crontab: local lock files, paused lines, lost runs and settings, and rejected lines."""
+"""Explains the surprises in storing a crontab: paused lines, lost runs and settings, and rejected lines."""
 
 from __future__ import annotations
 
-import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import structlog
 
 from wheelsched.client import Schedule
-from wheelsched.commands.crontab_file import CrontabFile, CrontabLine
+from wheelsched.commands.crontab_file import DIGEST_TIMEOUT_S, CrontabFile, CrontabLine
+from wheelsched.commands.crontab_upgrade import UNLIMITED_LABEL
 from wheelsched.core.errors import CredentialInPayload, Forbidden, WheelschedError
 from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
@@ -31,14 +31,6 @@ _MANUAL_SETTINGS: Final = (
     "retention_s",
     "dead_retention_s",
 )
-_LOCK_PROGRAM: Final = re.compile(r"(?<![\w.-])(flock|lockf|run-one|setlock)\s")
-
-
-def warn_of_locks(overlapping: Iterable[CrontabLine]) -> None:
-    """Warn if lines whose runs may overlap rely on a lock file to prevent that."""
-    if places := [line.place for line in overlapping if _LOCK_PROGRAM.search(line.entry.command)]:
-        remedy = "a lock file does not stop a run on another machine; give every worker --overlap forbid"
-        log.warning("crontab_lock_is_local", lines=places, remedy=remedy)
 
 
 def warn_of_pauses(paused: Mapping[str, CrontabLine]) -> None:
@@ -66,6 +58,8 @@ def _manual_settings(stored: Schedule, file: CrontabFile) -> dict[str, str]:
         name=stored.name, queue=file.queue, version=0, overlap=file.overlap or "allow", timeout_s=TIMEOUT_S_LONG, missed_runs="run_latest"
     )
     settings = {name: str(getattr(stored, name)) for name in _MANUAL_SETTINGS if getattr(stored, name) != getattr(usual, name)}
+    if UNLIMITED_LABEL not in stored.labels and stored.timeout_s == DIGEST_TIMEOUT_S:
+        del settings["timeout_s"]
     if (attempts := stored.retry.get("max_attempts", DEFAULT_ATTEMPTS)) != DEFAULT_ATTEMPTS:
         settings["max_attempts"] = str(attempts)
     return settings

@@ -11,6 +11,7 @@ from typing import Final
 
 import structlog
 
+from wheelsched.commands.environment import check_imported_variables
 from wheelsched.commands.launcher import FIRST_LEASE_S, Invocation, Launcher
 from wheelsched.worker import App, Fatal, Job, Retry
 from wheelsched.worker.options import UsageError
@@ -28,6 +29,7 @@ def exec_app(queue: str, command: Sequence[str], *, fatal_exits: Collection[int]
 
     @app.task(queue)
     async def run_program(job: Job) -> None:
+        check_imported_variables(job, launcher.inherited)
         if error := await launcher.run(job, Invocation(arguments, launcher.inherited, job.payload_raw)):
             log.warning("command_failed", error=error["message"])
             raise Fatal(error) if error.get("exit_code") in fatal_exits else Retry(error=error)

@@ -1,4 +1,4 @@
-"""Catches SIGUSR2, with which Supercronic is reloaded. By default it would end the worker, and so its commands."""
+"""Catches SIGHUP and SIGUSR2, which reload daemons and Supercronic. By default they would end the worker, and so its commands."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+
+from wheelsched.core.terminals import OutputTerminals
 
 
 @dataclass(slots=True)
@@ -18,13 +20,15 @@ class ReloadRequest:
 
 @contextmanager
 def catching_reload_signals() -> Iterator[ReloadRequest]:
-    """Catch SIGUSR2. Leave SIGHUP alone, because terminals and scripts stop a worker with it."""
-    request = ReloadRequest()
+    """Catch both signals. A terminal also sends SIGHUP when it is closed, and the worker then runs on without it, as a node does."""
+    request, terminals = ReloadRequest(), OutputTerminals()
 
     def on_signal(*_: object) -> None:
+        terminals.drop_closed()
         request.is_pending = True
 
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
-            stack.callback(signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, on_signal))
+            for number in (signal.SIGHUP, signal.SIGUSR2):
+                stack.callback(signal.signal, number, signal.signal(number, on_signal))
         yield request

@@ -6,7 +6,6 @@ Closing a terminal also sends SIGHUP. The node keeps running then, so its output
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.platforms import call_on_signal
 from wheelsched.core.settings import Settings, SettingsError, changed_settings
+from wheelsched.core.terminals import OutputTerminals
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.logs import setup_logs
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from wheelsched.node import Node
 
 _RELOADABLE: Final = ("limits.", "logging.", "cluster.standby_lag_max_s", "cluster.replication_factor")
-_STDOUT, _STDERR = 1, 2
 
 log = structlog.get_logger()
 
@@ -35,18 +34,14 @@ class ConfigReloadHandler:
         self._settings = settings  # the settings currently in effect
         self._load = load
         self._wanted = asyncio.Event()
-        self._terminals = [descriptor for descriptor in (_STDOUT, _STDERR) if os.isatty(descriptor)]
+        self._terminals = OutputTerminals()
 
     def listen(self) -> None:
         """Install the signal handler, so that SIGHUP no longer ends the process. A reload is deferred until `run` starts."""
         call_on_signal(asyncio.get_running_loop(), "SIGHUP", self._on_signal)
 
     def _on_signal(self) -> None:
-        for descriptor in [one for one in self._terminals if not os.isatty(one)]:
-            self._terminals.remove(descriptor)
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, descriptor)
-            os.close(nowhere)
+        self._terminals.drop_closed()
         self._wanted.set()
 
     async def run(self, node: Node, systemd: SystemdNotifier, reload_executors: Callable[[], None]) -> None:

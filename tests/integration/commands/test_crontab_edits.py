@@ -60,7 +60,7 @@ async def commands(client):
     ("text", "stored"),
     [
         (TEXT.replace("report", "report --all"), ["backup", "report --all"]),
-        (TEXT.replace("report", "report --all") + "nonsense\n", ["backup", "report --all"]),
+        (TEXT.replace("report", "report --all") + "nonsense\n", ["backup", "report"]),
         (TEXT.replace("0 4", "#0 4"), ["backup"]),
         (TEXT.replace("0 4 * * *", "@reboot"), ["backup"]),
         (TEXT.replace("0 ", "#0 "), []),
@@ -86,10 +86,10 @@ async def test_a_half_written_file_is_not_loaded(client, start):
 
 
 @pytest.mark.slow
-async def test_strict_ignores_an_edit_with_a_bad_line(client, start):
-    machine = await start(strict=True)
+async def test_an_edit_with_a_bad_line_is_ignored(client, start):
+    machine = await start()
     with capture_logs() as events:
-        await machine.edit("@daily other\nnonsense\n")
+        await machine.edit("@daily other\nexport DIR=/srv\n@daily clean $DIR/cache\n")
     assert events[0]["problem"].startswith("line 2")
     assert await commands(client) == ["backup", "report"]
 

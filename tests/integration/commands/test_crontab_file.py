@@ -107,10 +107,10 @@ def test_advice_names_only_what_a_crontab_accepts(tmp_path, times):
         assert parsed(tmp_path, f"{suggested} /bin/job".encode()).entries, suggested
 
 
-def test_strict_names_the_bad_line_and_runs_nothing(call, tmp_path, monkeypatch):
+def test_a_bad_line_is_named_and_nothing_runs(call, tmp_path, monkeypatch):
     monkeypatch.setenv("TZ", ":Asia/Tokyo")
     (path := tmp_path / "crontab").write_text(TEXT + "61 * * * * late\n")
-    code, printed, _ = call("crontab", "cron", str(path), "--strict")
+    code, printed, _ = call("crontab", "cron", str(path))
     assert code == 1 and "problem: line 4" in printed and "time zone Asia/Tokyo" in printed
 
 

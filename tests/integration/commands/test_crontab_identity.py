@@ -10,7 +10,8 @@ from msgspec import structs
 from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
-from wheelsched.core.errors import CredentialInPayload, Unavailable
+from wheelsched.core.errors import CredentialInPayload, InvalidSchedule, Unavailable
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.testing import open_test_node
 from wheelsched.worker import Fatal, Snooze
 
@@ -79,9 +80,46 @@ async def test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_
     for earlier, later in zip(before, await stored(node), strict=True):
         assert earlier.labels.items() <= later.labels.items()
         changed |= {name for name in earlier.__struct_fields__ if getattr(earlier, name) != getattr(later, name)}
-    assert changed == ({"labels", "version", "updated_at"} if hour == 1 else set())
+    assert changed == {"labels", "timeout_s", "version", "updated_at"}
+    assert [each.timeout_s for each in await stored(node)] == [TIMEOUT_S_LONG, 7200, TIMEOUT_S_LONG, TIMEOUT_S_LONG]
     assert await new.handle(waiting) == "b"
     assert await outputs(node, new) == await outputs(node, old) == ["a", "b", "c", "single"]
+
+
+async def test_the_upgrade_lifts_the_time_limit_only_once(node, start):
+    await start(text := "@yearly echo one\n@yearly -s echo two\n", RELEASE)
+    for each in await stored(node):
+        await node.client.schedules.set(each.name, priority="bulk")
+    await start(text)
+    assert [(each.timeout_s, each.priority, each.overlap) for each in await stored(node)] == [
+        (TIMEOUT_S_LONG, "bulk", "allow"),
+        (TIMEOUT_S_LONG, "bulk", "forbid"),
+    ]
+    await node.client.schedules.set((await stored(node))[0].name, timeout_s=43_200)
+    await start(text)
+    assert (await stored(node))[0].timeout_s == 43_200
+
+
+@pytest.mark.parametrize("chosen", ["Asia/Tokyo", "UTC"])
+async def test_a_line_that_tz_had_moved_needs_a_choice_of_zone_and_keeps_its_settings(node, start, chosen):
+    text = "TZ=Asia/Tokyo\n0 9 1 1 * echo $TZ\n"
+    await start(f"CRON_{text}", RELEASE)  # The release stored the same for TZ=.
+    before = await node.client.schedules.set((await stored(node))[0].name, timeout_s=7200)
+    with pytest.raises(InvalidSchedule, match=r"line 2: .* CRON_TZ=Asia/Tokyo to keep its times, or CRON_TZ=UTC to"):
+        await start(text)
+    assert (await stored(node))[0].version == before.version
+    machine = await start(f"CRON_TZ={chosen}\n{text}")
+    assert [(each.name, each.time_zone, each.timeout_s) for each in await stored(node)] == [(before.name, chosen, 7200)]
+    assert await outputs(node, machine) == ["Asia/Tokyo"]
+    await start(text)
+    assert (await stored(node))[0].time_zone == "UTC"
+
+
+async def test_a_tz_with_the_machine_s_own_offsets_needs_no_choice(node, start):
+    await start("CRON_TZ=Etc/UTC\n0 9 1 1 * true\n", RELEASE)
+    await node.client.schedules.set((await stored(node))[0].name, timeout_s=7200)
+    await start("TZ=Etc/UTC\n0 9 1 1 * true\n")
+    assert [(each.time_zone, each.timeout_s) for each in await stored(node)] == [("UTC", 7200)]
 
 
 async def test_a_worker_of_the_last_release_accepts_new_schedules(node, start):
@@ -301,14 +339,6 @@ async def test_a_start_that_deletes_every_schedule_warns(start, text, warnings):
     with capture_logs() as events:
         await start(text)
     assert list(warnings_in(events)) == warnings
-
-
-@pytest.mark.parametrize(("overlap", "line_count"), [(None, 4), ("forbid", 0)])
-async def test_a_lock_file_gets_a_warning_while_overlap_is_allowed(start, overlap, line_count):
-    commands = ["/usr/bin/flock -n a b", "cd /srv && lockf a b", "run-one a", "setlock a b", "count-flock now"]
-    with capture_logs() as events:
-        await start("".join(f"@yearly {command}\n" for command in commands), overlap=overlap)
-    assert [line for event in events for line in event.get("lines", ())] == [f"line {index + 1}" for index in range(line_count)]
 
 
 async def test_a_line_that_the_node_rejects_is_reported_once_and_tried_again_later(node, start):

@@ -29,9 +29,9 @@ async def warnings_of_edit(machine, text, event):
 
 
 async def table_at_startup(path, url):
-    """Return what a worker prints before a bad line and --strict end it."""
+    """Return what a worker prints before a bad line ends it."""
     path.write_text(TEXT + "nonsense\n")
-    command = ("-m", "wheelsched.cli", "crontab", "cron", path, "--zone", "UTC", "--strict", "--url", url)
+    command = ("-m", "wheelsched.cli", "crontab", "cron", path, "--zone", "UTC", "--url", url)
     worker = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=asyncio.subprocess.PIPE)
     printed, _ = await worker.communicate()
     assert worker.returncode == 1

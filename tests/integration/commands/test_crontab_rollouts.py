@@ -16,6 +16,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
+from wheelsched.commands.crontab_file import DIGEST_TIMEOUT_S
 from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.testing import open_test_node
 from wheelsched.worker import Fatal, Snooze
@@ -144,9 +145,10 @@ class Story:
         self.check(active == Counter((line.output, line.cron) for line in self.lines if not line.paused), PAUSE_MOVED, active)
         for line in self.lines:
             schedule = dict(found)[line.output, line.cron]
-            self.check(schedule.timeout_s == line.timeout_s, SETTING_MOVED, line)
+            timeout_s = TIMEOUT_S_LONG if schedule.timeout_s == DIGEST_TIMEOUT_S else schedule.timeout_s  # The release's default is lower.
+            self.check(timeout_s == line.timeout_s, SETTING_MOVED, line)
             self.check(line.name in ("", schedule.name), "a line lost its history", line, schedule.name)
-            line.name, line.paused, line.timeout_s = schedule.name, schedule.paused, schedule.timeout_s
+            line.name, line.paused, line.timeout_s = schedule.name, schedule.paused, timeout_s
 
     async def administer(self, day):
         """Pause, resume and change some schedules, and then let a night's runs wait."""

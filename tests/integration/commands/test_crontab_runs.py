@@ -88,7 +88,7 @@ async def site(tmp_path, monkeypatch):
 async def test_two_workers_run_each_minute_once_through_an_edit(site):
     old, new = (f"echo $WHEELSCHED_JOB_FIRE_AT {version} >> runs" for version in ("old", "new"))
     for machine in "ab":
-        await site.start(f"* * * * * {old}\na bad line", machine)
+        await site.start(f"* * * * * {old}\n@reboot true", machine)
     for minute in range(1, 7):
         await site.node.advance(to=f"2026-01-01T00:0{minute}:00Z")
         await until(lambda count=minute: len(site.lines("runs")) >= count)
@@ -99,6 +99,35 @@ async def test_two_workers_run_each_minute_once_through_an_edit(site):
                 await until(lambda: sum(event["event"] == "crontab_reloaded" for event in events) == 2)
             await until(lambda: site.has_stored(new))
     assert site.lines("runs") == [f"2026-01-01T00:0{minute}:00Z {'old' if minute <= 3 else 'new'}" for minute in range(1, 7)]
+
+
+@pytest.mark.parametrize("missed_runs", ["run_latest", "run_all"])
+async def test_of_the_runs_that_waited_for_a_worker_only_the_latest_starts(site, missed_runs):
+    await site.start(line := "* * * * * echo $WHEELSCHED_JOB_ID >> runs")
+    site.app.stop()
+    await site.serving
+    await site.client.schedules.set(site.name, missed_runs=missed_runs)
+    first_manual = await site.client.schedules.run(site.name)
+    for _ in range(4):
+        await site.node.advance(s=60)
+    await site.client.schedules.run(site.name)
+    waiting = (await site.client.jobs.list(status="QUEUED")).items
+    assert [job.trigger for job in waiting] == ["manual", *["on_time"] * 4, "manual"]
+    started = waiting if missed_runs == "run_all" else [first_manual, *waiting[-2:]]
+    started_ids = {job.job_id for job in started}
+    await site.start(line)
+    ended = [await site.wait(job, "SUCCEEDED" if job.job_id in started_ids else "CANCELLED") for job in waiting]
+    assert sorted(site.lines("runs")) == sorted(started_ids)
+    assert all(waiting[4].job_id in job.last_error["message"] for job in ended if job.status == "CANCELLED")
+
+
+async def test_an_imported_run_fails_if_the_worker_lacks_one_of_its_variables(site):
+    await site.start("SHOP=1\n@yearly echo run >> runs")
+    labels = (await site.client.schedules.get(site.name)).labels
+    await site.client.schedules.set(site.name, labels={**labels, "import": "crontab"})
+    dead = await site.wait(await site.client.schedules.run(site.name, payload={"variables": ["SHOP", "SHOP_DIR"]}), "DEAD")
+    assert "it needs SHOP_DIR;" in dead.last_error["message"] and not site.lines("runs")
+    await site.wait(await site.client.schedules.run(site.name, payload={"variables": ["SHOP"]}), "SUCCEEDED")
 
 
 async def test_a_job_cannot_choose_what_runs(site):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from datetime import date
 
 import pytest
@@ -11,7 +12,8 @@ from hypothesis import strategies as st
 from tests.harness.node import open_test_node
 from tests.support.imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 from wheelsched.cron.importers import read_crontab
-from wheelsched.cron.importers.crontab import command_slug, split_percent
+from wheelsched.cron.importers.crontab import command_slug, read_variable, split_percent
+from wheelsched.cron.importers.fields import crontab as fields
 
 DEBIAN = """\
 # /etc/crontab: system-wide crontab
@@ -44,11 +46,7 @@ def test_a_debian_crontab_is_read_with_its_users_and_variables() -> None:
         "missed_runs": {"policy": "run_latest", "starting_deadline_s": 60},
         "job_template": {
             "queue": "cron",
-            "payload": {
-                "command": "cd / && run-parts --report /etc/cron.hourly",
-                "user": "root",
-                "env": {"SHELL": "/bin/sh", "PATH": "/usr/local/sbin:/usr/local/bin:/sbin:/bin:/usr/sbin:/usr/bin"},
-            },
+            "payload": {"command": "cd / && run-parts --report /etc/cron.hourly", "user": "root", "variables": ["SHELL", "PATH"]},
             "retry": {"max_attempts": 1},
             "timeout_s": 3_153_600_000,
         },
@@ -105,9 +103,8 @@ def test_the_format_can_be_said() -> None:
 def test_zones_apply_from_their_line_on() -> None:
     text = "1 5 * * * a\nCRON_TZ=Europe/Berlin\n2 5 * * * b\nTZ=Asia/Tokyo\n3 5 * * * c\nCRON_TZ=\nTZ=:Asia/Tokyo\n4 5 * * * d\n"
     plan = read_crontab(text, the_settings(zone="America/New_York"))
-    assert [schedule.time_zone for schedule in plan.schedules] == ["America/New_York", "Europe/Berlin", "Europe/Berlin", "Asia/Tokyo"]
-    assert plan.schedules[2].job_template["payload"]["env"] == {"TZ": "Asia/Tokyo"}
-    assert any("TZ=Asia/Tokyo affects the schedule in some crons" in text for text in plan.schedules[3].warnings)
+    assert [schedule.time_zone for schedule in plan.schedules] == ["America/New_York", "Europe/Berlin", "Europe/Berlin", "America/New_York"]
+    assert plan.schedules[2].job_template["payload"]["variables"] == ["TZ"]
     assert not any("is assumed" in note.what for note in plan.notes)
 
 
@@ -119,15 +116,52 @@ def test_a_zone_that_is_none_is_told_at_each_line_it_spoils() -> None:
 
 @pytest.mark.parametrize(
     ("written", "name", "value"),
-    [("A=b c", "A", "b c"), ('A = "b c"  ', "A", "b c"), ("'A B'= 'b' ", "A B", "b"), ("A=", "A", ""), ('A="b', "A", '"b')],
+    [("A=b c", "A", "b c"), ('A = "b c"  ', "A", "b c"), ("'A B'= 'b' ", "A B", "b"), ("A=", "A", ""), ('A=b"c', "A", 'b"c')],
 )
 def test_variables_are_kept_for_the_command(written: str, name: str, value: str) -> None:
-    assert only(read_crontab(f"{written}\n1 2 * * * x\n", the_settings())).job_template["payload"]["env"] == {name: value}
+    assert read_variable(written.strip()) == (name, value)
+    assert only(read_crontab(f"{written}\n1 2 * * * x\n", the_settings())).job_template["payload"]["variables"] == [name]
+
+
+@pytest.mark.parametrize("line", ["PW=hunter2", 'PW="hunter2', "PW='hunter2' # why", 'PW="hunter2"x"', "export PW=hunter2"])
+def test_a_plan_has_no_values_and_its_command_fails_without_a_variable(line):
+    plan = read_crontab(f"{line}\n1 2 * * * echo [$PW]\n", the_settings())
+    assert "hunter2" not in repr(plan)
+    assert [problem.place for problem in plan.problems] == ["line 1"] * (line != "PW=hunter2")
+    command = ["/bin/sh", "-c", plan.schedules[0].job_template["payload"]["command"]]
+    without, given = (subprocess.run(command, env=env, capture_output=True, text=True) for env in ({}, {"PW": "x"}))
+    assert without.returncode and "PW" in without.stderr and not without.stdout
+    assert (given.returncode, given.stdout) == (0, "[x]\n")
+
+
+def test_a_command_for_another_kind_of_shell_is_unchanged():
+    schedule = only(read_crontab("SHELL=/bin/tcsh\nA=1\n1 2 * * * x\n", the_settings()))
+    assert schedule.job_template["payload"] == {"command": "x", "variables": ["SHELL", "A"]}
+
+
+@pytest.mark.parametrize(("table", "name"), [(table, name) for table in fields.TABLES for name in table.by_name])
+def test_each_field_is_handled_as_its_table_says(table, name):
+    texts = {"CRON_TZ": "CRON_TZ=Asia/Tokyo\n1 2 3 4 5 x", "@every": "@every 1h x", "~": "~ 2 3 4 5 x", "-": "-1 2 3 4 5 x"}
+    for index, field in enumerate(("minute", "hour", "day", "month", "weekday")):
+        texts[field] = "1 2 3 4 5 x".replace(str(index + 1), "6")
+    usual = {fields.VARIABLES: f"{name}=5\n1 2 3 4 5 x", fields.TIMES: f"{name} x", fields.FLAGS: f"1 2 3 4 5 {name} x"}[table]
+    plain, plan = (read_crontab(text, the_settings(zone="UTC")) for text in ("1 2 3 4 5 x", texts.get(name, usual)))
+    if plan.problems:
+        handling = "problem"
+    else:
+        before, after = (only(each).spec() | {"job_template": None} for each in (plain, plan))
+        handling = "ignored" if before == after else "translated"
+    assert handling == table.by_name[name].handling
+
+
+def test_a_line_that_is_disabled_by_its_date_is_skipped():
+    plan = read_crontab("0 0 31 2 * x\n0 0 30 Feb * y\n0 0 31 2 MON z\n", the_settings())
+    assert (only(plan).source_name, plan.skipped) == ("z", 2)
 
 
 def test_mail_variables_are_told_and_not_kept() -> None:
     plan = read_crontab('MAILTO="ada@example.com"\n1 2 * * * x\n', the_settings())
-    assert "env" not in only(plan).job_template["payload"]
+    assert "variables" not in only(plan).job_template["payload"]
     assert any(note.place == "line 1" and "MAILTO" in note.what for note in plan.notes)
 
 
@@ -177,7 +211,7 @@ def test_percent_signs_end_the_command(text: str, command: str, stdin: str | Non
         ("0 ? * * * x", "hour '?' is not cron syntax"),
         ("0 5 1, * * x", "empty item"),
         ("0 5 1- * * x", "is incomplete"),
-        ("0 0 31 2 * x", "never occurs"),
+        ("0 0 30,31 2 * x", "never occurs"),
         ("0 5 * * * %x", "no command before the first %"),
     ],
 )
@@ -295,7 +329,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     assert first == second
 
 
-@pytest.mark.parametrize("line", ["TZ=:/etc/localtime", "CRON_TZ=/etc/localtime", "TZ=localtime"])
+@pytest.mark.parametrize("line", ["CRON_TZ=:/etc/localtime", "CRON_TZ=/etc/localtime", "CRON_TZ=localtime"])
 def test_the_machines_own_time_zone_is_settled_by_the_zone_option(line: str) -> None:
     text = f"{line}\n0 9 * * * backup\n"
     assert only(read_crontab(text, the_settings(zone="Asia/Tokyo"))).time_zone == "Asia/Tokyo"

@@ -83,7 +83,8 @@ def _report(output: Output, jobs: list[Job], starts: list[list[str]]) -> bool:
     counts, machines = Counter(job_id for job_id, _ in starts), Counter(machine for _, machine in starts)
     succeeded = sum(job.status == "SUCCEEDED" and job.job_id in counts for job in jobs)
     dead = [job.last_error["type"] for job in jobs if job.status == "DEAD"]
-    skipped = sum(job.status == "SKIPPED" for job in jobs)
+    # A worker cancels a run that is so late that the next one is due.
+    skipped = sum(job.status in ("SKIPPED", "CANCELLED") and job.job_id not in counts for job in jobs)
     run_count = len(counts.keys() | {job.job_id for job in jobs})
     lost, twice = run_count - succeeded - len(dead) - skipped, sum(count > 1 for count in counts.values())
     is_good = not lost and not twice and set(dead) == {"worker_lost"}

@@ -96,14 +96,14 @@ def exec_program(
 )
 @click.option("--overlap", type=click.Choice(get_args(OverlapPolicy)), help="What to do if the last run is unfinished.  [default: allow]")
 @click.option("--shadow", is_flag=True, help="Record what would have run, without running it.")
-@click.option("--strict", is_flag=True, help="Exit with 1 if any line has a problem, and ignore later edits that have one.")
 @_shared_options(slots=100, grace="no limit")
 @json_option
 def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: float | None, **options: Any) -> int:
     """Store a crontab's schedules, and run its commands.
 
     Start this with the same QUEUE and FILE on several machines, and each occurrence runs on one of them. Give each crontab its own queue.
-    Edits of FILE apply within seconds. A failed or interrupted command becomes a dead letter, and is not repeated. See docs/crontab.md.
+    Edits of FILE apply within seconds, unless it has a bad line. A failed or interrupted command becomes a dead letter, and is not
+    repeated. See docs/crontab.md.
 
     \b
     Example:
@@ -119,7 +119,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
     from wheelsched.cron import ZoneData
 
     with _running_worker() as reload, ExitStack() as stack:
-        reading = {name: options.pop(name) for name in ("prefix", "system", "overlap", "shadow", "strict")}
+        reading = {name: options.pop(name) for name in ("prefix", "system", "overlap", "shadow")}
         file = CrontabFile(path=path, queue=queue, zone=zone or machine_zone(ZoneData.of_package()), **reading)
         first = file.parse(file.read())
         output.say(f"reading {path} in the time zone {file.zone}")
@@ -128,8 +128,8 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
         print_plan(output, asyncio.run(plan_with_pauses(file, first, worker)))
         problems = [str(problem) for problem in first.plan.problems]
         output.result({"queues": [queue], "zone": file.zone, "schedules": list(first.entries), "problems": problems})
-        if file.strict and problems:
-            raise CommandFailed(f"{path} has problems, and --strict is set; correct the lines, or leave out --strict to run the others")
+        if first.has_bad_lines:
+            raise CommandFailed(f"{path} has a bad line, so none of its lines will run; correct it, or comment it out")
         if file.shadow:
             output.say("this is a shadow trial: the runs are recorded, and no command starts")
         run_worker(crontab_app(file, first, lease_s=lease_s, reload=reload), worker, say=output.say)

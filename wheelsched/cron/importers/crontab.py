@@ -1,8 +1,8 @@
 """Import crontab(5) files in the user format or the system format (`/etc/crontab`, `/etc/cron.d`), as Vixie cron and cronie read them.
 
 Cron's behaviour is preserved. A failed command is not retried (`retry.max_attempts` is 1), and runs missed during an outage are not caught
-up (see `_MISSED_RUNS`). A command may run for a long time (`timeout_s` is the maximum) and overlap itself (our default). Our rules for the
-two day fields and for DST are already the same as cron's.
+up (see `_MISSED_RUNS`). A command has no time limit, and may overlap itself (our default). Our rules for the two day fields and for DST
+are already the same as cron's. Variables may be secrets, so only their names enter the plan.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
+from wheelsched.cron.importers.fields.crontab import VARIABLES
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings, ScheduleToImport
 from wheelsched.cron.importers.typed_fields import quoted
 
@@ -27,13 +28,20 @@ DEFAULT_QUEUE: Final = "cron"
 _VARIABLE: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*)""")
 _BLANKS: Final = re.compile(r"[ \t]+")
 _FORMAT: Final = "an entry is: minute hour day month weekday command"
+_QUOTE_REMEDY: Final = "end the line with the closing quote, and put a comment on a line of its own"
+SET_ON_WORKER: Final = "set it in the worker's environment"
 _USER: Final = re.compile(r"(?P<user>[A-Za-z_][A-Za-z0-9_.:/-]*\$?)(?:[ \t]+(?P<command>.*))?")
 _ESCAPED: Final = re.compile(r"\\.", re.DOTALL)
 _COMMAND: Final = re.compile(r"(?:[^%\\]|\\.|\\\Z)*", re.DOTALL)
 _PERCENT: Final = re.compile(r"\\?%")
 _FLAGS: Final = re.compile(r"(?:-[nqs]+[ \t]+)+(?=\S)")
-# These variables tell cron where to mail the output. They do not concern the command.
-_MAIL: Final = {"MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
+_EXPORT: Final = re.compile(r"export\s+(\w+)=")
+_SHELL_VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+# Cron gives every command these, whether or not the file sets them.
+_STANDARD_VARIABLES: Final = {"SHELL", "PATH", "HOME", "LOGNAME"}
+_POSIX_SHELLS: Final = {"sh", "ash", "bash", "dash", "ksh", "zsh"}
+# People disable a line by giving it a day that no year has.
+_NO_SUCH_DAY: Final = re.compile(r"\S+ \S+ (?:3[01] (?:0?2|feb)|31 (?:0?[469]|11|apr|jun|sep|nov)) \*", re.IGNORECASE)
 _USER_COLUMN: Final = re.compile(r"#.*\bdow\s+user(?:-name)?\s+command\b|#.*\buser-name\b")
 _REDIRECTION: Final = re.compile(r"[0-9&]?[<>]{1,2}(?:&\S*|\s*\S+)")
 # Common owners of system crontab entries that, unlike `git`, `mail` or `backup`, are not also commands.
@@ -43,7 +51,7 @@ _ACCOUNT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,31}\$?")
 # so a run that is less than a minute late still starts.
 _MISSED_RUNS: Final = {"policy": "run_latest", "starting_deadline_s": 60}
 _NUMBERED: Final = re.compile(r"(?P<first>(?:.*-)?[0-9a-f]{8})-\d+")
-# Every entry gets a copy of all the variables above it.
+# Every entry lists all the variables above it.
 VARIABLES_MAX: Final = 200
 _SLUG_WORDS_MAX: Final = 4
 _SLUG_LENGTH_MAX: Final = 48
@@ -63,9 +71,9 @@ class _ParserState:
 
     system: bool
     zone: str | None = None
-    zone_is_tz: bool = False
     delay_s: int | None = None
-    env: dict[str, str] = field(default_factory=dict)
+    has_posix_shell: bool = True
+    variables: dict[str, None] = field(default_factory=dict)  # their names, in order
     seen: dict[str, int] = field(default_factory=dict)
 
 
@@ -181,32 +189,36 @@ def _name_and_value(match: re.Match[str]) -> tuple[str, str]:
 
 def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
     name, value = _name_and_value(match)
+    row = VARIABLES.by_name.get(name)
+    if row is None or name == "TZ":
+        reading.variables[name] = None
+    check_encoding(match[0])
+    if (quote := match[4][:1]) in ("'", '"') and match[4].find(quote, 1) != len(match[4]) - 1:
+        raise ImportEntryRejected(f"the value of {name} starts with a quote, but does not end at the next one", _QUOTE_REMEDY)
+    if _is_entry(value.partition(" ")[2]):
+        raise ImportEntryRejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
     if name == "CRON_TZ":
-        reading.zone, reading.zone_is_tz = value.removeprefix(":") or None, False
+        reading.zone = value.removeprefix(":") or None
         collector.note(place, f"CRON_TZ={value} is the time zone of the entries below it")
-    elif name == "TZ":
-        reading.env[name] = value
-        if reading.zone is None or reading.zone_is_tz:
-            reading.zone, reading.zone_is_tz = value.removeprefix(":") or None, True
-        collector.note(place, f"TZ={value} is used as the time zone of the entries below it, and kept in payload.env")
     elif name == "RANDOM_DELAY":
         if not re.fullmatch("[0-9]{1,9}", value):
-            raise ImportEntryRejected(
-                f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay"
-            )
+            raise ImportEntryRejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it")
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
-    elif name in _MAIL:
-        collector.note(place, f"{name}={value} is ignored: no mail is sent", "a handler's result and error are kept with the job")
+    elif name in reading.variables:
+        if name == "SHELL":
+            reading.has_posix_shell = PurePath(value).name in _POSIX_SHELLS
+        collector.note(place, f"the value of {name} is not imported", SET_ON_WORKER)
+    elif row is not None and row.handling == "problem":
+        VARIABLES.check({name: value})
     else:
-        reading.env[name] = value
-        collector.note(place, f"{name}={value} is kept in payload.env of the entries below it")
-        check_encoding(match[0])
-        if _is_entry(value.partition(" ")[2]):
-            raise ImportEntryRejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
+        collector.note(place, f"{name} is ignored: no mail is sent", "a handler's result and error are kept with the job")
 
 
 def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, line: str) -> None:
+    if exported := _EXPORT.match(line):
+        reading.variables[exported[1]] = None  # The entries below must not run without it.
+        raise ImportEntryRejected("a crontab is not a shell script, and has no export", "write NAME=value")
     check_encoding(line)
     warnings: list[str] = []
     own_zone, line = split_zone(line)
@@ -216,10 +228,10 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
     time, rest = _split(line, system=reading.system)
     _check_shape(time, rest, line)
     user, command = _user_and_command(reading, rest, line)
-    flags = _FLAGS.match(command)
-    if flags is not None:
-        command = command[flags.end() :]
-        warnings.append(f"dropped cron's flags {flags.group().strip()!r} before the command")
+    flags = "" if (found := _FLAGS.match(command)) is None else found[0]
+    command = command.removeprefix(flags)
+    if "n" in flags or "q" in flags:
+        warnings.append("dropped the flag -n or -q before the command, which only concerns cron's mail or log")
     command, stdin = split_percent(command)
     if not command:
         raise ImportEntryRejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
@@ -228,6 +240,9 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
         # `@reboot` often repeats a scheduled command, and must not take a number. A mistyped macro could be any of the repeats.
         collector.identify(*([name] if time[0].lower() == "@reboot" else []))
         raise _unknown_macro(time[0])
+    if _NO_SUCH_DAY.fullmatch(" ".join(time)):
+        collector.skip(place, f"{' '.join(time)} is a day that never comes, so cron does not run this line either")
+        return
     # The time is not part of the name, so an entry whose time changes keeps its schedule.
     seen = reading.seen[name] = reading.seen.get(name, 0) + 1
     if seen > 1:
@@ -243,18 +258,16 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
             raise ImportEntryRejected(f"the time zone {named} is that of the machine that runs cron", "give its name with --zone")
         named = None
     zone = collector.required_zone(named, "without CRON_TZ, it follows the time zone of cron's machine")
-    if reading.zone_is_tz and named and not own_zone:
-        warnings.append(f"TZ={reading.zone} affects the schedule in some crons, and only the command in others; compare the runs")
     warnings += _command_warnings(user, command, stdin)
-    payload: dict[str, Any] = {"command": command}
+    payload: dict[str, Any] = {"command": _variables_check(reading) + command}
     payload |= {name: value for name, value in (("stdin", stdin), ("user", user)) if value is not None}
-    if len(reading.env) > VARIABLES_MAX:
+    if len(reading.variables) > VARIABLES_MAX:
         raise ImportEntryRejected(
-            f"{len(reading.env):,} variables are set above this entry, but the limit is {VARIABLES_MAX}",
+            f"{len(reading.variables):,} variables are set above this entry, but the limit is {VARIABLES_MAX}",
             "set a variable that only one command needs in that command, or move them to a file that the commands read",
         )
-    if reading.env:
-        payload["env"] = dict(reading.env)
+    if reading.variables:
+        payload["variables"] = list(reading.variables)
     collector.add(
         ScheduleToImport(
             name=name,
@@ -271,10 +284,18 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
                 "timeout_s": TIMEOUT_S_LONG,
             },
             missed_runs=dict(_MISSED_RUNS),
+            overlap="forbid" if "s" in flags else None,
             jitter_s=reading.delay_s,
             warnings=tuple(warnings),
         )
     )
+
+
+def _variables_check(reading: _ParserState) -> str:
+    """Return shell code that fails if one of the file's variables is not set, so that no handler runs the command without them."""
+    names = [name for name in reading.variables if name not in _STANDARD_VARIABLES and _SHELL_VARIABLE.fullmatch(name)]
+    tests = " ".join(f'"${{{name}?}}"' for name in names)
+    return f": {tests}; " if names and reading.has_posix_shell else ""
 
 
 def _check_shape(time: list[str], rest: str, line: str) -> None:
@@ -282,8 +303,6 @@ def _check_shape(time: list[str], rest: str, line: str) -> None:
         raise ImportEntryRejected(
             f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields"
         )
-    if re.match(r"export\s+\w+=", line):
-        raise ImportEntryRejected("a crontab is not a shell script, and has no export", "write NAME=value")
     if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
         raise ImportEntryRejected(
             f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l"
