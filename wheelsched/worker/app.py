@@ -46,7 +46,7 @@ from wheelsched.worker.own_node import running_own_node
 from wheelsched.worker.running.lanes import lanes_of
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.running.settings import Limits, WorkerSettings
-from wheelsched.worker.running.throttle import Throttle, check_slots
+from wheelsched.worker.running.throttle import Throttle, check_outside_pool, check_slots
 from wheelsched.worker.tasks import dead_jobs
 from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.batch_task import BatchTask
@@ -499,6 +499,7 @@ class App(LoadableApp):
 
     @slots.setter
     def slots(self, slots: int) -> None:
+        check_outside_pool()
         check_slots(slots)
         if (runner := self._runner) is None:
             lanes_of(self._tasks.values(), slots)
@@ -526,11 +527,13 @@ class App(LoadableApp):
 
         It is safe to call from any thread, from a handler, and before the worker has started.
         """
+        check_outside_pool()
         self._throttle.is_paused = True
         self._on_throttled()
 
     def resume(self) -> None:
         """Let this worker take jobs again after `pause`. It is safe to call from any thread."""
+        check_outside_pool()
         self._throttle.is_paused = False
         self._on_throttled()
 

@@ -20,6 +20,7 @@ test("each job of a batch gets its own outcome, however the handler returns them
     (jobs) => Promise.all(jobs.map((job) => each(job.payload))),
     (jobs) => Promise.allSettled(jobs.map((job) => throwing(job.payload))),
     (jobs) => jobs.map((job) => throwing(job.payload)),
+    (jobs) => jobs.reverse().map((job) => throwing(job.payload)),
   ];
   for (const handler of handlers) {
     const counted = t.mock.fn(handler);

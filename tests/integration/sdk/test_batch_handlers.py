@@ -106,6 +106,14 @@ async def test_a_poisoned_job_dies_alone_even_if_its_neighbours_have_one_attempt
     assert calls == [3, 1, 1, 1]
 
 
+async def test_outcomes_follow_a_list_that_the_handler_has_sorted():
+    def handler(jobs):
+        jobs.sort(key=lambda job: job.payload)
+        return [job.payload for job in jobs]
+
+    assert [end.result for end in await perform_batch(register(new_app(), True, handler, max_size=3), [3, 1, 2])] == [3, 1, 2]
+
+
 async def test_a_partial_batch_runs_after_the_longest_wait(node):
     app = new_app()
     register(app, True, lambda jobs: None, max_size=10, max_wait_s=0.02)

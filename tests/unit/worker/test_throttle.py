@@ -131,6 +131,18 @@ def test_more_slots_bring_more_threads_for_async_handlers(server):
         thread.join()
 
 
+def pause_in_pool(job):
+    App().pause()
+
+
+@pytest.mark.slow
+def test_a_handler_in_the_pool_is_told_that_it_cannot_pause_its_worker(server):
+    app = app_of(server, lease_s=600)
+    app.task("q", processes=True)(pause_in_pool)
+    with running(app):
+        assert "processes=False" in server.wait_report(server.add("q"))["error"]["message"]
+
+
 @pytest.mark.parametrize("slots", [0, -1, 100_001, 2.5, "4", None, True])
 def test_a_wrong_number_of_slots_is_rejected_and_changes_nothing(slots):
     app = App(slots=3)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from wheelsched.worker.attempt.scope import POOL_JOB
+
 SLOTS_MAX: Final = 100_000
 
 
@@ -17,6 +19,12 @@ class Throttle:
 
     slots: int
     is_paused: bool = False
+
+
+def check_outside_pool() -> None:
+    """Raise RuntimeError in a handler of the process pool, whose copy of the app controls no worker."""
+    if POOL_JOB.get() is not None:
+        raise RuntimeError("a handler in the process pool cannot pause its worker or change its slots; give its task processes=False")
 
 
 def check_slots(slots: object) -> None:

@@ -68,14 +68,19 @@ class BatchTask(Task[Any]):
             except Exception as error:
                 rejected[index] = error
         valid = [job for index, job in enumerate(jobs) if index not in rejected]
+        passed = list(valid)
 
         def merged(returned: Any) -> list[Any]:
-            outcomes = self._checked(returned, len(jobs) - len(rejected))
+            outcomes = self._checked(returned, len(valid))
+            if passed != valid and set(map(id, passed)) == set(map(id, valid)) and len(passed) == len(valid):
+                # The handler has sorted its list in place, so its outcomes are in that order.
+                outcome_by_job = dict(zip(passed, outcomes, strict=True))
+                outcomes = [outcome_by_job[job] for job in valid]
             for index in list(rejected):
                 outcomes.insert(index, rejected.pop(index))
             return outcomes
 
-        return _then(self.handler(valid) if valid else None, merged)  # type: ignore[arg-type]
+        return _then(self.handler(passed) if valid else None, merged)  # type: ignore[arg-type]
 
     def _checked(self, returned: Any, count: int) -> list[Any]:
         """Return the outcomes that the handler's return value stands for."""

@@ -150,10 +150,12 @@ export class Batches {
     const call = new SharedCall(members);
     const jobs = members.map((member) => member.job);
     const payloads = members.map((member) => member.attempt.savePayload());
+    const passed = [...jobs];
     try {
-      const outcomes = await this.#owner.call(async () => outcomesOf(await handler([...jobs], call.signal), jobs.length));
+      const outcomes = await this.#owner.call(async () => outcomesOf(await handler(passed, call.signal), jobs.length));
       if (call.isCutShort) throw new StoppedError("timeout");
-      for (const [index, outcome] of outcomes.entries()) members[index]?.end(outcome);
+      const ordered = inOrderOf(passed, members);
+      for (const [index, outcome] of outcomes.entries()) ordered[index]?.end(outcome);
       return true;
     } catch (error) {
       if (call.stopReason === undefined || call.stopReason === "timeout") this.#owner.onBatchFailed(jobs, error);
@@ -171,6 +173,14 @@ export class Batches {
     const [outcome] = await Promise.allSettled([this.#owner.call(() => callAlone(definition, member.job))]);
     member.end(outcome);
   }
+}
+
+/** Returns the members in the order of the handler's outcomes, which is another if it has sorted its array in place. */
+function inOrderOf(passed: readonly BatchJob[], members: readonly Member[]): readonly Member[] {
+  if (members.every((member, index) => member.job === passed[index])) return members;
+  const byJob = new Map(members.map((member) => [member.job, member]));
+  const sorted = [...new Set(passed)].flatMap((job) => byJob.get(job) ?? []);
+  return sorted.length === members.length ? sorted : members;
 }
 
 /** The signal of a call with several jobs. A cancellation or a lost lease aborts it only if no other job is left. */
