@@ -117,8 +117,8 @@ class _NodeSupervisor:
         """Wait until a node is listening, and then watch it on a thread. The wait has no limit, because recovering a large log has none."""
         warn_at_s = time.monotonic() + _SLOW_START_S
         while not is_listening(self._data_dir):
-            if (code := self._take_exit_code()) is not None and code > 0 and code != EXIT_NOT_NEEDED:
-                raise UsageError(f"the node in {self._data_dir} could not start; its error is above")
+            if (code := self._take_exit_code()) is not None and code not in (0, EXIT_NOT_NEEDED):
+                raise UsageError(f"the node in {self._data_dir} could not start: it {system.describe_exit(code)}; see the log above")
             self._start_if_needed()
             if time.monotonic() > warn_at_s:
                 warn_at_s += _SLOW_START_S
