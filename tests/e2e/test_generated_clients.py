@@ -107,6 +107,8 @@ def in_days(count: int) -> str:
 # Each field's value before and after its PATCH, where None means omitted. No value before is a default, so a reset would show.
 PATCHES: dict[str, dict[str, tuple[Any, Any]]] = {
     "JobPatch": {
+        "retention_s": (600, 900),
+        "dead_retention_s": (7_200, 3_600),
         "run_at": (in_days(2), in_days(3)),
         "delay_s": (None, 3600),
         "timing": ({"class": "flexible", "window_s": 60}, {"class": "precise"}),

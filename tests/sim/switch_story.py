@@ -197,6 +197,17 @@ async def a_large_result_is_kept(caller: Caller) -> AsyncIterator[None]:
     assert reference_counts() == {0}
 
 
+async def a_due_job_is_changed_and_gets_its_own_retention(caller: Caller) -> AsyncIterator[None]:
+    await caller.create("due")
+    yield
+    (job,) = (await caller.call("GET", "jobs?queue=due"))["jobs"]
+    changed = await caller.call("PATCH", f"jobs/{job['job_id']}", {"priority": "critical", "retention_s": 0})
+    assert (changed["status"], changed["priority"]) == ("QUEUED", "critical")
+    assert (await caller.call("DELETE", f"jobs/{job['job_id']}?if_not_started=true"))["status"] == "CANCELLED"
+    await asyncio.sleep(75)
+    assert (await caller.call("GET", "jobs?queue=due"))["jobs"] == []
+
+
 CHECKS: Final = (
     conflicts_stay_within_a_task,
     a_replaced_job_is_not_retried,
@@ -204,6 +215,7 @@ CHECKS: Final = (
     a_backfill_skips_deleted_runs,
     missing_options_come_from_the_function_or_the_queue,
     a_large_result_is_kept,
+    a_due_job_is_changed_and_gets_its_own_retention,
 )
 
 

@@ -12,7 +12,8 @@ from wheelsched.model.commands import TRAITS, AnyCommand, Command, Create, Creat
 
 
 def test_each_command_is_read_from_the_log_and_has_a_rule():
-    kinds = {kind for base in (Command, Create, CreateFlow, CreateWithKey, CreateInFanOut, Redrive) for kind in base.__subclasses__()}
+    bases = (Command, Create, CreateFlow, CreateWithKey, CreateInFanOut, Redrive, commands.Cancel)
+    kinds = {kind for base in bases for kind in base.__subclasses__()}
     assert set(get_args(AnyCommand)) == set(rules.RULES) == kinds
 
 
