@@ -181,7 +181,8 @@ class Simulation:
             # A job that waits for the same instant as before has been due since, if it was.
             if due_at_ms(before) != due_at_ms(state) or before.status != state.status:
                 job.wall_max_ms = self.node.now_ms
-            if state.outcome == Outcome.RELEASED:
+            was_claimed = before is state or before.status in LEASED or before.fencing != state.fencing
+            if state.outcome == Outcome.RELEASED and was_claimed and state.fire_at_ms == before.fire_at_ms:
                 job.wall_max_ms = max(job.wall_max_ms, due_at_ms(state))
         self.note(f"  {self.name(state.job_id)} v{state.version} {Status(state.status).name} attempt {state.attempt}")
 

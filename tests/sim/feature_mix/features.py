@@ -44,6 +44,8 @@ class PlainJobs(Feature):
         story, chance, wait_s = self.story, self.rng.random(), delay_s(self.rng.randrange(8))
         if "tasks" not in body:
             body["retry"] = RETRY
+            if body["queue"] == "plain" and story.step % 2 and story.has_format(8):
+                body |= {"retention_s": 0, "dead_retention_s": 86_400}
         if self.rng.random() < 0.2:
             body["priority"] = self.rng.choice(("critical", "bulk"))
         if "delay_s" in body:
