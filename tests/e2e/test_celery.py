@@ -383,6 +383,17 @@ def test_a_warm_shutdown_does_not_return_a_task_that_a_process_has_just_been_sen
     assert (shop.runs()["sent"], jobs_of(client, sent)[0].status) == (1, "SUCCEEDED")
 
 
+@pytest.mark.soak
+def test_a_worker_is_listed_as_stopped_after_a_warm_shutdown(shop, client):
+    worker = shop.start_worker(pool="solo")
+    task = shop.send("mark", "done")
+    wait_for_job(client, task, "SUCCEEDED")
+    (attempt,) = client.jobs.attempts(jobs_of(client, task)[0].job_id)
+    worker.terminate()
+    assert worker.wait(WAIT_S) == 0
+    assert [each.is_stopped for each in client.workers.list() if each.worker == attempt.worker] == [True]
+
+
 def test_a_warm_shutdown_keeps_the_messages_that_a_custom_strategy_is_running(shop, client):
     worker = shop.start_worker(concurrency=1)
     running, buffered = shop.send("batched_late", "running"), shop.send("batched_late", "buffered")

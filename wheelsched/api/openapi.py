@@ -48,6 +48,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "ClaimRequest": {"max": 10, "lease_s": 45, "wait_s": 20, "worker": "host-7"},
     "ClaimMany": {"queues": ["mail", "reports"], "max": 10, "wait_s": 20},
     "ClaimAbandonment": {"claim_id": "5f0c2b7e9a41d3860be4c217"},
+    "WorkerStop": {"worker": "mailer-1"},
     "Heartbeat": {"lease_s": 45, "progress": {"done": 3, "of": 10}},
     "Completion": {"outcome": "succeeded", "result": {"sent": True}},
     "DefaultsRequest": {"retry": {"max_attempts": 1}, "timeout_s": 10_800},

@@ -108,6 +108,17 @@ async def test_private_queues_stay_private_for_a_cluster_token_that_may_only_rea
                 assert ("hidden" in json.dumps(await callers.ok("GET", path, token=token))) != is_private
 
 
+async def test_top_counts_old_dead_letters(call):
+    async with serving() as api:
+        await api.call("POST", "/v1/jobs", {"queue": "mail"})
+        (job,) = (await api.call("POST", "/v1/queues/mail:claim", {"wait_s": 30})).json["jobs"]
+        await api.call("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "fatal_failure"})
+        await api.node.direct.advance(s=86_400)
+        for options in ((), ("--all-tenants",)):
+            _, out, _ = await asyncio.to_thread(call, "top", *options, "--url", f"http://127.0.0.1:{api.server.port}")
+            assert "Z  1 dead letter\n" in out
+
+
 async def test_the_commands_cover_all_tenants_and_find_a_job_by_its_id(call):
     async with serving() as api:
 
