@@ -15,8 +15,9 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+import psutil
 
 from wheelsched.client import Client, Heartbeat
 from wheelsched.core.platforms import available_signals
@@ -106,8 +107,8 @@ def _follow_worker(leases: dict[str, HeldLease], lease_ms: int) -> None:
 
 def _is_stopped(pid: int) -> bool:
     """Return whether a process was suspended by a signal. Such a worker must lose its leases."""
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
+    with suppress(psutil.Error):
+        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
     return False
 
 

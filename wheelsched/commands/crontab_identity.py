@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import accumulate, count
+from itertools import accumulate, chain, count
 from typing import Final
 
 from wheelsched.client import NewSchedule, Schedule
@@ -162,6 +162,9 @@ class _Family:
         self._name, self._lines, self._schedules, self._seen, self._assignment = name, lines, schedules, seen, assignment
         self._free_lines = {line.place: line for line in lines}
         self._free_schedules = {schedule.name: schedule for schedule in schedules}
+        self._by_times: dict[Hashable, dict[Hashable, CrontabLine]] = defaultdict(dict)  # one line for each definition
+        for line in lines:
+            self._by_times[_times(line.schedule)][_zoned_times(line.schedule), line.schedule.overlap] = line
         self._declared = {schedule.name: self._as_declared(schedule) for schedule in schedules}
         self._recorded = {schedule.name: _Fingerprint.read_all(schedule) for schedule in schedules}
         self._positions = _position_labels(lines)
@@ -199,11 +202,10 @@ class _Family:
     def _as_declared(self, schedule: Schedule) -> Schedule | NewSchedule:
         """Return a schedule with the times that its line gave it. `schedules set` can change those, but not the definition's digest."""
         digest = schedule.labels.get(DEFINITION_LABEL)
-        lines = sorted(self._lines, key=lambda line: _times(line.schedule) != _times(schedule))
-        if schedule.name in self._seen:
-            lines.insert(0, self._seen[schedule.name].line)
-        distinct = {_zoned_times(line.schedule): line for line in lines}
-        return next((line.schedule for line in distinct.values() if line.definition(schedule.name) == digest), schedule)
+        seen = [self._seen[schedule.name].line] if schedule.name in self._seen else []
+        others = (line for alike in self._by_times.values() for line in alike.values())
+        lines = chain(seen, self._by_times.get(_times(schedule), {}).values(), others)
+        return next((line.schedule for line in lines if line.definition(schedule.name) == digest), schedule)
 
     def _names_for(self, schedule: Schedule) -> tuple[str, ...]:
         """Return the variables that identify a schedule's line. Earlier ones stay, because other machines may have earlier files."""

@@ -12,6 +12,8 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Final
 
+import psutil
+
 # How long a command has between SIGTERM and SIGKILL.
 TERMINATE_S: Final = 10.0
 # A process can outlast SIGKILL if it is stuck in the kernel, or belongs to another user.
@@ -32,45 +34,26 @@ def stop_sessions(sessions: Collection[int]) -> Iterator[None]:
 
 
 def live_groups(sessions: Collection[int]) -> set[int]:
-    """Return the sessions' process groups that still have a running member. Without /proc, only each leader's own group is found."""
-    if not (pids := _all_pids()):
-        return _signal(sessions, 0)
+    """Return the sessions' process groups that still have a running member."""
     groups = set()
-    for pid in pids:
-        with suppress(OSError):
-            if os.getsid(pid) in sessions and not _is_zombie(pid):
+    for pid in psutil.pids():
+        with suppress(OSError, psutil.Error):
+            if os.getsid(pid) in sessions and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
                 groups.add(os.getpgid(pid))
     return groups
 
 
 def sessions_writing_to(pipe: int) -> set[int]:
-    """Return the sessions of the processes whose standard output or error is this pipe."""
+    """Return the sessions of the processes whose standard output or error is this pipe. Only Linux reveals them."""
     name, sessions = f"pipe:[{os.fstat(pipe).st_ino}]", set()
-    for pid in _all_pids():
+    for pid in psutil.pids():
         with suppress(OSError):
             if any(os.readlink(f"/proc/{pid}/fd/{descriptor}") == name for descriptor in (1, 2)):
                 sessions.add(os.getsid(pid))
     return sessions
 
 
-def _all_pids() -> list[int]:
-    """Return the pids in /proc, or none if that is missing or shows another pid namespace."""
-    with suppress(OSError):
-        if os.readlink("/proc/self") == str(os.getpid()):
-            return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-    return []
-
-
-def _is_zombie(pid: int) -> bool:
-    with open(f"/proc/{pid}/stat", "rb") as stat:
-        return stat.read().rpartition(b")")[2].startswith(b" Z")
-
-
-def _signal(groups: Collection[int], number: int) -> set[int]:
-    """Signal the groups, and return those that were reached."""
-    reached = set()
+def _signal(groups: Collection[int], number: int) -> None:
     for group in groups:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(group, number)
-            reached.add(group)
-    return reached

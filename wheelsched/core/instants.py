@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from datetime import date, datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
 _INSTANT = re.compile(r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,18}))?(?:([Zz])|([+-])(\d\d):(\d\d))?", re.ASCII)
+# `fromisoformat` takes any character as the separator, so it would read the offset in 2026-11-05+01:00 as a time.
 _TIMESTAMP = re.compile(
-    r"(?P<date>\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d-?\d)"
-    r"(?:(?:[T_]| +)(?P<hour>\d\d|\d(?=:))(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d)(?:[.,](?P<fraction>\d{1,18}))?)?)?"
-    r" *(?P<offset>Z|UTC|GMT|(?P<sign>[+-])(?P<hours>\d\d)(?::?(?P<minutes>\d\d)(?::?(?P<seconds>[0-5]\d))?)?(?: UTC)?)?)?",
+    r"(?P<date>\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d-?\d)(?:(?:[T_]| +)(?P<time>(?:\d\d|\d(?=:))(?::?\d\d(?P<second>:?\d\d(?:[.,]\d+)?)?)?)"
+    r" *(?:(?P<offset>[+-]\d\d(?::?[0-5]\d){0,2})(?: UTC)?|(?P<utc>Z|UTC|GMT))?)?",
     re.ASCII | re.IGNORECASE,
 )
 _NO_OFFSET = "has no UTC offset; add Z or an offset like +01:00"
@@ -69,25 +69,17 @@ def parse_timestamp(text: str, local: Callable[[int], int] | None = None) -> int
     match = _TIMESTAMP.fullmatch(text.strip())
     if match is None:
         raise ValueError("is not a timestamp; write it like 2026-11-05T03:34:12Z")
-    hour, minute, second, hours, minutes, seconds = (
-        int(match[name] or 0) for name in ("hour", "minute", "second", "hours", "minutes", "seconds")
-    )
-    leap = second == 60
+    time, offset = re.sub(r"^(?=\d:)", "0", match["time"] or "00"), match["offset"] or "Z"
     try:
-        day = date.fromisoformat(match["date"].upper())
-        wall = datetime(day.year, day.month, day.day, hour, minute, second - leap)
+        instant = datetime.fromisoformat(f"{match['date'].upper()}T{time}{offset}")
     except ValueError as error:
         raise ValueError(f"does not exist: {error}") from None
-    total_s = (wall - _EPOCH) // timedelta(seconds=1) + leap
-    if match["offset"]:
-        if hours > 23 or minutes > 59:
-            raise ValueError(f"has an offset out of range: {match['offset']}")
-        total_s += (hours * 3600 + minutes * 60 + seconds) * (1 if match["sign"] == "-" else -1)
-    elif local is not None:
+    total_s, fraction = divmod(instant - _EPOCH.replace(tzinfo=UTC), timedelta(seconds=1))
+    if not match["offset"] and not match["utc"]:
+        if local is None:
+            raise ValueError(_NO_OFFSET if match["time"] else f"has no time and no UTC offset; write it like {instant.date()}T00:00:00Z")
         total_s = local(total_s)
-    else:
-        raise ValueError(_NO_OFFSET if match["hour"] else f"has no time and no UTC offset; write it like {day}T00:00:00Z")
-    ms = total_s * 1000 - -int((match["fraction"] or "").ljust(18, "0")) // 10**15
+    ms = total_s * 1000 - fraction // -timedelta(milliseconds=1)
     if ms > INSTANT_MS_MAX:
         raise ValueError("is outside the years 1970 to 9999")
     return ms
@@ -103,13 +95,13 @@ def to_rfc_3339(text: str) -> str:
 
 def _why_not_rfc_3339(text: str) -> str:
     match = _TIMESTAMP.fullmatch(text)
-    if match is None or not match["hour"]:
+    if match is None or not match["time"]:
         return "is not an RFC 3339 timestamp; write it like 2026-11-05T03:34:12Z"
     missing = [] if match["second"] else ["the seconds"]
-    if not match["offset"]:
+    if not match["offset"] and not match["utc"]:
         missing.append("a UTC offset")
-    elif match["sign"] and ":" not in match["offset"]:
-        missing.append("the colon in its offset" if match["minutes"] else "the minutes of its offset")
+    elif match["offset"] and ":" not in match["offset"]:
+        missing.append("the colon in its offset" if len(match["offset"]) > len("+01") else "the minutes of its offset")
     try:
         instead = to_rfc_3339(text)
     except ValueError:

@@ -7,7 +7,7 @@ becomes a lone surrogate instead, and the caller passes the parts that it uses t
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from pathlib import Path
 from typing import IO, Final
@@ -17,20 +17,6 @@ FILE_BYTES_MAX: Final = 256 * MIB
 SMALL_FILE_BYTES_MAX: Final = 16 * MIB  # settings, tokens and secrets
 
 STRAY_BYTE: Final = re.compile("[\udc80-\udcff]")
-# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
-_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-# Without a mark, the zero bytes around the first characters reveal the encoding.
-_UNMARKED: Final = (
-    (re.compile(rb"[^\0]\0\0\0"), "utf-32-le"),
-    (re.compile(rb"\0\0\0[^\0]"), "utf-32-be"),
-    (re.compile(rb"[^\0]\0(?:[^\0]|\Z)"), "utf-16-le"),
-    (re.compile(rb"\0[^\0](?:\0|\Z)"), "utf-16-be"),
-)
 _MARKS_AT_LINE_START: Final = re.compile("^\ufeff+", re.MULTILINE)
 
 
@@ -77,10 +63,7 @@ def read_text(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MAX
 
 def encoding_of(start: bytes) -> str:
     """Return the encoding of a file, given at least its first four bytes."""
-    for mark, encoding in _MARKS:
-        if start.startswith(mark):
-            return encoding
-    return next((encoding for pattern, encoding in _UNMARKED if pattern.match(start)), "utf-8")
+    return json.detect_encoding(start).removesuffix("-sig")  # `normalise` removes the mark of UTF-8.
 
 
 def decode(data: bytes) -> str:

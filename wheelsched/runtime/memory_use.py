@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-from typing import Final, NamedTuple
+import sys
+from contextlib import suppress
+from typing import NamedTuple
+
+import psutil
 
 from wheelsched.runtime.memory_limit import HIGH_SHARE
-
-_PROC: Final = Path("/proc")
 
 
 class MemoryUse(NamedTuple):
@@ -25,35 +25,32 @@ class MemoryUse(NamedTuple):
 class ProcessTree:
     """The process `root_pid` and its descendants."""
 
-    def __init__(self, root_pid: int, proc: Path = _PROC) -> None:
+    def __init__(self, root_pid: int) -> None:
         self._root_pid = root_pid
-        self._proc = proc
-        # Not every kernel lists a process's children. The parents are remembered, so that each unrelated process is read only once.
+        # psutil reads every process to find the children of one. The parents are remembered, so that each is read only once.
         self._parents: dict[int, int] = {}
 
     def used_bytes(self) -> int:
         """Return the memory of all the processes together."""
-        try:
-            pids = [int(name) for name in os.listdir(self._proc) if name.isdecimal()]
-        except OSError:
-            return 0
         known = self._parents
-        self._parents = {pid: known[pid] if pid in known else _read_status(self._proc, pid, b"PPid:") for pid in pids}
+        self._parents = {pid: known[pid] if pid in known else _parent_of(pid) for pid in psutil.pids()}
         family, generation = set[int](), {self._root_pid}
         while generation:
             family |= generation
             generation = {pid for pid, parent in self._parents.items() if parent in generation} - family
-        return sum(process_bytes(pid, self._proc) for pid in family)
+        return sum(map(process_bytes, family))
 
 
-def process_bytes(pid: int, proc: Path = _PROC) -> int:
+def process_bytes(pid: int) -> int:
     """Return a process's anonymous resident memory, or 0 if it has ended."""
-    return 1_024 * _read_status(proc, pid, b"RssAnon:")
+    if sys.platform == "linux":
+        with suppress(psutil.Error):
+            memory = psutil.Process(pid).memory_info()
+            return memory.rss - memory.shared
+    return 0
 
 
-def _read_status(proc: Path, pid: int, label: bytes) -> int:
-    try:
-        with open(f"{proc}/{pid}/status", "rb", buffering=0) as file:
-            return int(file.read().partition(b"\n" + label)[2].split(maxsplit=1)[0])
-    except (OSError, ValueError, IndexError):
-        return 0
+def _parent_of(pid: int) -> int:
+    with suppress(psutil.Error):
+        return psutil.Process(pid).ppid()
+    return 0

@@ -117,9 +117,9 @@ def test_a_bad_line_is_named_and_nothing_runs(call, tmp_path, monkeypatch):
 def test_a_zone_name_that_contradicts_the_local_time_is_not_used(monkeypatch):
     monkeypatch.delenv("TZ", raising=False)
     monkeypatch.setattr(time, "localtime", lambda _: time.struct_time((0,) * 9 + ("JST", 9 * 3600)))
-    monkeypatch.setattr(machine_zone, "_candidates", lambda: ["/usr/share/zoneinfo/Etc/UTC", "Asia/Tokyo"])
+    monkeypatch.setattr("tzlocal.get_localzone_name", lambda: "Asia/Tokyo")
     assert machine_zone.machine_zone(ZoneData.of_package()) == "Asia/Tokyo"
-    monkeypatch.setattr(machine_zone, "_candidates", lambda: ["UTC"])
+    monkeypatch.setattr("tzlocal.get_localzone_name", lambda: "Etc/UTC")
     with pytest.raises(UsageError, match="--zone"):
         machine_zone.machine_zone(ZoneData.of_package())
 

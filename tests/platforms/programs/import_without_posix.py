@@ -32,7 +32,7 @@ for name in [name for name in sys.modules if name.startswith("wheelsched")]:
 
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(POSIX_MODULES.split()))
-sys.modules.update({name: types.ModuleType(name) for name in ("msvcrt", "psutil")})
+sys.modules["msvcrt"] = types.ModuleType("msvcrt")
 for module, names in POSIX_NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)

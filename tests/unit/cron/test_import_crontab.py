@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.harness.node import open_test_node
+from tests.harness.work import counting_lines
 from tests.support.imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 from wheelsched.cron.importers import read_crontab
 from wheelsched.cron.importers.crontab import command_slug, read_variable, split_percent
@@ -62,6 +63,7 @@ def test_a_debian_crontab_is_read_with_its_users_and_variables() -> None:
         ("0 5 * * * php /srv/shop/run.php\n", None),
         ("# m h dom mon dow user command\n0 5 * * * backup /bin/x\n", "backup"),
         ("0 5 * * * root\n", None),
+        ("*/5 * * * * ubuntu /usr/bin/python monitor.py\n", "ubuntu"),
         ("*/5 * * * * www-data php -f /var/www/nextcloud/cron.php\n", "www-data"),
     ],
 )
@@ -157,6 +159,18 @@ def test_each_field_is_handled_as_its_table_says(table, name):
 def test_a_line_that_is_disabled_by_its_date_is_skipped():
     plan = read_crontab("0 0 31 2 * x\n0 0 30 Feb * y\n0 0 31 2 MON z\n", the_settings())
     assert (only(plan).source_name, plan.skipped) == ("z", 2)
+
+
+@pytest.mark.slow
+def test_the_work_grows_linearly_with_the_lines():
+    def work(count):
+        text = "".join(f"DB={number}\n{number % 60} 3 * * * dump\n" for number in range(count))
+        with counting_lines() as counted:
+            assert len(read_crontab(text, the_settings(zone="UTC")).schedules) == count
+        return counted.lines
+
+    work(60)
+    assert work(100) <= 12 * work(10)
 
 
 def test_mail_variables_are_told_and_not_kept() -> None:

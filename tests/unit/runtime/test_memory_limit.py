@@ -63,7 +63,7 @@ def test_the_limit_is_the_lowest_of_the_cgroups_and_the_machine(tmp_path, files,
 
 
 def test_a_system_without_these_files_has_no_limit_and_no_use(tmp_path):
-    assert MemoryLimitReader(tmp_path).read().size_bytes == ProcessTree(1, tmp_path / "proc").used_bytes() == 0
+    assert MemoryLimitReader(tmp_path).read().size_bytes == 0
     assert not MemoryUse(10**12, 0).is_high
 
 
@@ -144,17 +144,16 @@ def test_doctor_warns_about_too_little_memory(tmp_path, limit_mib, settings, adv
     assert [finding["advice"][:14] for finding in findings if finding["check"] == "memory"] == advice
 
 
-def test_a_tree_counts_all_descendants_and_no_other_process(tmp_path):
-    def add(pid, parent, kib):
-        write_files(tmp_path, {f"{pid}/status": f"Name:\tpython\nPPid:\t{parent}\nRssAnon:\t{kib} kB\nRssFile:\t5000 kB"})
-
-    for process in [(1, 0, 1), (10, 1, 2), (11, 10, 4), (12, 10, 8), (13, 12, 16), (20, 1, 32)]:
-        add(*process)
-    tree = ProcessTree(10, tmp_path)
-    assert tree.used_bytes() == 30 * 1_024
-    (tmp_path / "13/status").unlink()
-    add(14, 11, 64)
-    assert tree.used_bytes() == 78 * 1_024
+def test_a_tree_counts_all_descendants_and_no_other_process(monkeypatch):
+    parents, sizes = {1: 0, 10: 1, 11: 10, 12: 10, 13: 12, 20: 1}, {1: 1, 10: 2, 11: 4, 12: 8, 13: 16, 20: 32, 14: 64}
+    monkeypatch.setattr("psutil.pids", lambda: list(parents))
+    monkeypatch.setattr("wheelsched.runtime.memory_use._parent_of", parents.get)
+    monkeypatch.setattr("wheelsched.runtime.memory_use.process_bytes", sizes.get)
+    tree = ProcessTree(10)
+    assert tree.used_bytes() == 30
+    del parents[13]
+    parents[14] = 11
+    assert tree.used_bytes() == 78
 
 
 @pytest.mark.slow

@@ -45,7 +45,7 @@ _NO_SUCH_DAY: Final = re.compile(r"\S+ \S+ (?:3[01] (?:0?2|feb)|31 (?:0?[469]|11
 _USER_COLUMN: Final = re.compile(r"#.*\bdow\s+user(?:-name)?\s+command\b|#.*\buser-name\b")
 _REDIRECTION: Final = re.compile(r"[0-9&]?[<>]{1,2}(?:&\S*|\s*\S+)")
 # Common owners of system crontab entries that, unlike `git`, `mail` or `backup`, are not also commands.
-_ACCOUNTS: Final = {"root", "www-data", "nobody", "apache", "postgres"}
+_ACCOUNTS: Final = {"root", "www-data", "nobody", "apache", "postgres", "ubuntu", "ec2-user"}
 _ACCOUNT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,31}\$?")
 # Cron does not catch up after an outage. But a restart or election at the minute of a nightly backup should not drop it, as `skip` would,
 # so a run that is less than a minute late still starts.

@@ -291,8 +291,7 @@ def _is_running(program: Any) -> bool:
         return program.poll() is None
     if isinstance(program, asyncio.subprocess.Process):
         # Its return code is set by its event loop, which may have been closed.
-        process = system.identify(program.pid)
-        return program.returncode is None and (system.is_running(process) or not system.has_proc())
+        return program.returncode is None and system.is_running(system.identify(program.pid))
     with suppress(ValueError):  # A closed multiprocessing.Process raises it.
         return program.pid is not None and program.exitcode is None
     return False

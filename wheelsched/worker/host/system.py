@@ -15,6 +15,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
+import psutil
+
 if sys.platform == "win32":
     from wheelsched.worker.host import windows
 
@@ -23,8 +25,6 @@ if sys.platform == "win32":
     INTERRUPT_SIGNAL: Final = signal.SIGINT
     SHUTDOWN_EXIT_CODES: Final = (windows.STATUS_CONTROL_C_EXIT,)
 else:
-    import resource
-
     KILL_SIGNAL: Final = signal.SIGKILL
     INTERRUPT_SIGNAL: Final = signal.SIGUSR1
     SHUTDOWN_EXIT_CODES: Final = (-signal.SIGTERM, -signal.SIGINT)
@@ -36,66 +36,56 @@ _WAIT4: Final = {"x86_64": 61, "aarch64": 260}
 
 
 class ProcessId(NamedTuple):
-    """A pid with the start time of its process, if the system reveals that. A later process with the same pid differs in it."""
+    """A pid with its process, unless that was gone already. A later process with the same pid is not equal to it."""
 
     pid: int
-    started: bytes | None
+    process: psutil.Process | None
 
 
 def identify(pid: int) -> ProcessId:
-    if sys.platform == "win32":
-        return ProcessId(pid, windows.start_time(pid))
     try:
-        return ProcessId(pid, Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-    except (OSError, IndexError):
+        return ProcessId(pid, psutil.Process(pid))
+    except psutil.Error:
         return ProcessId(pid, None)
 
 
-def is_running(process: ProcessId) -> bool:
-    """Return True if the process exists and has not exited. The result is False if the system does not reveal start times."""
-    if sys.platform == "win32":
-        return process.started is not None and identify(process.pid) == process
-    try:
-        fields = Path(f"/proc/{process.pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return fields[19] == process.started and fields[0] not in (b"Z", b"X")
-    except (OSError, IndexError):
-        return False
+def is_running(found: ProcessId) -> bool:
+    """Return True if the process exists and has not exited."""
+    with suppress(psutil.Error):
+        if found.process is not None and found.process.is_running():
+            return found.process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    return False
 
 
 def process_tree(roots: Iterable[int]) -> set[ProcessId]:
     """Return the processes `roots` and all their descendants, including those in another process group or session."""
-    if not (pending := list(roots)):
-        return set()
-    children_of = _children_finder()
-    found: set[int] = set()
-    while pending:
-        if (pid := pending.pop()) not in found:
-            found.add(pid)
-            pending += children_of(pid)
-    return {identify(pid) for pid in found}
-
-
-def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
-    """Signal each process that still exists, and the whole group of each that leads one. On Windows, every signal kills."""
-    for process in processes:
-        if sys.platform == "win32":
-            windows.kill(*process)
-        elif (now := identify(process.pid)) == process or now.started is None:
-            for send in (os.killpg, os.kill):
-                with suppress(ProcessLookupError, PermissionError):
-                    send(process.pid, number)
-                    break
+    tree = {identify(pid) for pid in roots}
+    return tree | {ProcessId(each.pid, each) for root in tree for each in _descendants(root, recursive=True)}
 
 
 def children(pid: int) -> list[int]:
     """Return the pids of a process's own children."""
-    return _children_finder()(pid)
+    return [child.pid for child in _descendants(identify(pid), recursive=False)]
 
 
-def _children_finder() -> Callable[[int], list[int]]:
-    if sys.platform == "win32":
-        return windows.children
-    return _children_from_proc if _proc_lists_children() else _children_from_ps()
+def _descendants(root: ProcessId, *, recursive: bool) -> list[psutil.Process]:
+    with suppress(psutil.Error):
+        return [] if root.process is None else root.process.children(recursive)
+    return []
+
+
+def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
+    """Signal each process that still exists, and the whole group of each that leads or has led one. On Windows, every signal kills."""
+    for found in processes:
+        if sys.platform == "win32":
+            with suppress(psutil.Error):
+                if found.process is not None:
+                    found.process.kill()
+        elif (now := identify(found.pid)).process is None or now == found:
+            for send in (os.killpg, os.kill):
+                with suppress(ProcessLookupError, PermissionError):
+                    send(found.pid, number)
+                    break
 
 
 def detach_from_terminal() -> None:
@@ -154,49 +144,9 @@ def awaited_child(native_id: int | None) -> int | None:
     return None
 
 
-@cache
-def has_proc() -> bool:
-    return os.path.exists("/proc/self/stat")
-
-
-def children_of_thread(native_id: int, pid: int | str = "self") -> list[int]:
-    """Return the pids of the processes that a thread has started. The list is empty on systems other than Linux."""
-    try:
-        return [int(child) for child in Path(f"/proc/{pid}/task/{native_id}/children").read_bytes().split()]
-    except OSError:
-        return []
-
-
-@cache
-def _proc_lists_children() -> bool:
-    return os.path.exists("/proc/thread-self/children")
-
-
-def _children_from_proc(pid: int) -> list[int]:
-    try:
-        return [child for thread in os.listdir(f"/proc/{pid}/task") for child in children_of_thread(int(thread), pid)]
-    except OSError:
-        return []
-
-
-def _children_from_ps() -> Callable[[int], list[int]]:
-    children: dict[int, list[int]] = {}
-    with suppress(OSError, ValueError, subprocess.SubprocessError):
-        for line in subprocess.run(["ps", "-A", "-o", "pid=", "-o", "ppid="], capture_output=True, timeout=5).stdout.splitlines():
-            pid, parent = map(int, line.split())
-            children.setdefault(parent, []).append(pid)
-    return lambda pid: children.get(pid, [])
-
-
 def memory_mb() -> float:
-    """Return this process's resident memory in MiB. Without /proc, return its peak so far."""
-    if sys.platform == "win32":
-        return windows.memory_bytes() / 2**20
-    try:
-        with open("/proc/self/statm", "rb") as statm:
-            return int(statm.read().split()[1]) * resource.getpagesize() / 2**20
-    except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
+    """Return this process's resident memory in MiB."""
+    return psutil.Process().memory_info().rss / 2**20
 
 
 def describe_exit(code: int | None) -> str:

@@ -13,35 +13,7 @@ from typing import Final
 
 assert sys.platform == "win32"  # This makes mypy skip the rest elsewhere.
 
-import psutil  # noqa: E402
-
 STATUS_CONTROL_C_EXIT: Final = 0xC000013A
-
-
-def start_time(pid: int) -> bytes | None:
-    """Return a value that tells a running process from others with the same pid, or None if it has exited."""
-    with suppress(psutil.Error):
-        if psutil.pid_exists(pid):
-            return str(psutil.Process(pid).create_time()).encode()
-    return None
-
-
-def children(pid: int) -> list[int]:
-    try:
-        return [child.pid for child in psutil.Process(pid).children()]
-    except psutil.Error:
-        return []
-
-
-def kill(pid: int, started: bytes | None) -> None:
-    """Kill a process, unless its pid has been reused."""
-    if started is not None and start_time(pid) == started:
-        with suppress(psutil.Error):
-            psutil.Process(pid).kill()
-
-
-def memory_bytes() -> int:
-    return int(psutil.Process().memory_info().rss)
 
 
 def ignore_ctrl_c() -> None:

@@ -7,6 +7,11 @@ import socket
 import sys
 import time
 
+import psutil
+
+# On macOS, psutil uses system calls. Here it needs /proc, which is not hidden under this name.
+psutil.PROCFS_PATH = "/./proc"
+
 for module, names in {
     os: "fdatasync posix_fallocate posix_fadvise sched_getaffinity sched_setaffinity sched_setscheduler SCHED_IDLE "
     "memfd_create pidfd_open eventfd pipe2 waitid O_DIRECT",
