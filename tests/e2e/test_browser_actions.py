@@ -18,15 +18,7 @@ from playwright.async_api import expect
 from tests.harness.browser import CHROMIUM, NINE_O_ONE, User, ask_now, axe_faults, open_browser, open_page, visit
 from tests.harness.callers import ADMIN
 from tests.harness.certificates import Authority
-from tests.harness.console_actions import (
-    UNKNOWN,
-    fill_in,
-    lose_responses,
-    offered_actions,
-    press,
-    registered_actions,
-    save_screenshots,
-)
+from tests.harness.console_actions import UNKNOWN, fill_in, lose_responses, offered_actions, press, registered_actions, save_screenshots
 from tests.harness.console_scenes import callbacks_fail
 from tests.harness.proxies import Proxy
 from tests.harness.socket_cluster import cluster_of, in_memory, member
@@ -62,6 +54,7 @@ async def page(tab):
     yield tab
     await tab.unroute_all(behavior="ignoreErrors")
     await tab.goto("about:blank")
+    await tab.context.clear_cookies()
 
 
 @shared
@@ -159,13 +152,16 @@ async def shop(node):
                 await jobs.create("traffic")
                 await asyncio.sleep(0.2)
 
+        def is_unfinished(job):
+            return job["queue"] in ("served", "orders") and job["status"] in ("QUEUED", "RUNNING")
+
         async def state():
             """Let a second pass, and the worker do what is due. The audit log has a row for each request that changed something."""
             await node.advance(s=1)
-            while not (await client.queues.get("served")).paused and await jobs.list(queue="served", status=["QUEUED", "RUNNING"]):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-            queues = [queue.name for queue in await client.queues.list() if queue.name != "traffic"]
-            found = [job for queue in queues for job in (await read(client, f"jobs?queue={queue}"))["jobs"]]
+            is_served, found, previous = not (await client.queues.get("served")).paused, None, ()
+            while found != previous or (is_served and any(map(is_unfinished, found))):
+                queues = [queue.name for queue in await client.queues.list() if queue.name != "traffic"]
+                previous, found = found, [job for queue in queues for job in (await read(client, f"jobs?queue={queue}"))["jobs"]]
             audited = [(row["action"], row["object"]) for row in (await read(client, "audit"))["entries"]]
             assert len(audited) == len(set(audited))
             return found, audited, [(each.name, each.version) for each in await client.schedules.list()]
@@ -198,8 +194,8 @@ async def open_breaker():
 async def show(page, scene, index):
     address, text = scene.pages[index]
     await page.goto(address)
-    # The previous page may have had the same text.
-    await page.evaluate("new Promise((resolve) => setTimeout(resolve))")
+    # Draw the new page first, because the previous one may have had the same text.
+    await page.evaluate("dispatchEvent(new Event('statechange')), new Promise((resolve) => setTimeout(resolve))")
     await expect(page.locator("main")).to_contain_text(text)
     if scene.key:
         await page.keyboard.press(scene.key)
@@ -375,7 +371,7 @@ async def test_two_tabs_with_two_logins_never_change_the_wrong_tenant(browser, g
         # The second tab shows nothing of acme under beta's name.
         await ask_now(second.page)
         await second.sees("The login of ada · beta has ended")
-        await second.press("Continue as ada")
+        await second.press("Continue as ada · acme")
         await second.sees("ada · acme", "meant for acme")
 
 
@@ -388,6 +384,7 @@ async def test_typed_values_survive_an_ended_token_but_not_a_change_of_tenant(pa
     await ask_now(page)
     await user.write("Token", ADMIN, enter=True)
     await user.sees("admin-file · acme")
+    await expect(page.get_by_label("Running at once", exact=True)).to_have_value("7")
     await user.write("Running at once", "8")
     await page.context.clear_cookies()
     await ask_now(page)
@@ -404,7 +401,19 @@ async def test_typed_values_survive_an_ended_token_but_not_a_change_of_tenant(pa
     await user.follow("mail")
     await expect(page.get_by_label("Running at once", exact=True)).to_have_value("")
     assert "tenant=" not in page.url
-    await page.context.clear_cookies()
+
+
+async def test_the_next_user_of_a_tab_does_not_inherit_its_tenant(page, guarded):
+    node, clients, _ = guarded
+    limited = await clients["beta"].tokens.create("bob", scopes=["read"], tenant="beta", queues=["mail"])
+    user = await visit(page, node, "queues?tenant=acme")
+    await user.write("Token", ADMIN, enter=True)
+    await user.press("admin-file · acme")
+    await user.press("Log out")
+    await user.write("Token", limited.token, enter=True)
+    await user.sees("bob · beta", "Problems first")
+    await user.follow("Schedules")
+    await user.sees("Your token is restricted to the queues mail. Open one of them")
 
 
 # --- confirming --------------------------------------------------------------------------------------------------------------------
@@ -548,7 +557,9 @@ async def test_a_due_job_is_edited_and_its_copy_keeps_its_options(page, tenant):
     await user.press("Enqueue")
     await user.sees("Enqueued the copy.")
     jobs = (await read(client, "jobs?queue=mail"))["jobs"]
-    assert [(each["priority"], each["retry"]["delays_s"], each["dead_retention_s"]) for each in jobs] == [("critical", [5, 5_400], 604_800)] * 2
+    assert [(each["priority"], each["retry"]["delays_s"], each["dead_retention_s"]) for each in jobs] == [
+        ("critical", [5, 5_400], 604_800)
+    ] * 2
 
 
 async def test_a_backfill_repeats_deleted_runs_only_if_asked(page, tenant):

@@ -46,6 +46,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | `certificates.py` | Certificate authorities and certificates. |
 | `zones.py`, `zone_data.py` | Time zone databases that a test can upgrade, in memory and on disk. |
 | `commands.py` | A fake node with scripted responses, for the command line. |
+| `console_actions.py` | Finds the console's actions, fills in their forms and loses their responses. |
 | `browser.py`, `console_scenes.py` | Chromium, and realistic data for the console's pages. |
 | `pages.py` | A runner for the manual's examples. |
 | `typescript.py` | The TypeScript SDK, packed and installed. |

@@ -68,7 +68,8 @@ async def lose_responses(page: Page, *, most: int = 1) -> list[tuple[str, str | 
         lost.append(request)
         # A login changes nothing but the cookie in its response, which `fetch` would store.
         if not route.request.url.endswith("/v1/session"):
-            await route.fetch()
+            while (await route.fetch()).status >= 500:  # a stalled cluster may be electing a leader
+                pass
         await route.abort()
 
     await page.route("**/v1/**", lose)
@@ -80,4 +81,5 @@ async def save_screenshots(page: Page, name: str) -> None:
     if folder := os.environ.get("E2E_SCREENSHOTS"):
         for width in (375, 1280):
             await page.set_viewport_size({"width": width, "height": 800})
+            await page.evaluate("document.querySelector('form [aria-invalid=true], form [role=alert]')?.scrollIntoView({block: 'center'})")
             await page.screenshot(path=f"{folder}/{name}-{width}.png")

@@ -168,6 +168,15 @@ async def test_a_task_that_had_succeeded_gets_a_new_key(api: Scheduling, followi
     assert all(job["idempotency_key"] != first[name]["idempotency_key"] for name, job in second.items())
 
 
+async def test_a_clear_that_is_repeated_with_its_key_reruns_nothing(api: Scheduling) -> None:
+    path = await create(api)
+    await work(api)
+    for key, task, is_repeat in (("a", "mails", False), ("a", "mails", True), ("b", "mails", False), ("b", "invoices", False)):
+        response = await api.call("POST", f"{path}:clear", {"tasks": [task], "following": False}, Idempotency_Key=key)
+        assert (response.status, "idempotent-replayed" in response.headers) == (200, is_repeat)
+        assert list(await work(api)) == ([] if is_repeat else [task])
+
+
 async def test_a_cancelled_flow_ends_with_its_last_leased_task(api: Scheduling) -> None:
     path = await create(api)
     (leased,) = await api.http.claim("rates")

@@ -67,3 +67,31 @@ def test_the_console_is_small_and_never_makes_markup_of_text() -> None:
     assert sum(len(asset.body) for asset in console.files().values()) < 320_000
     for name, asset in console.files().items():
         assert name.startswith("/vendor/") or not re.search(rb"(?i)(inner|outer|adjacent)html", asset.body), name
+
+
+def test_only_an_action_can_send_a_change() -> None:
+    """The browser tests cover every action, so no script may send a change in another way."""
+
+    def scripts_with(pattern: bytes) -> set[str]:
+        return {name for name, asset in console.files().items() if not name.startswith("/vendor/") and re.search(pattern, asset.body)}
+
+    assert scripts_with(rb'\bfetch\((?!"\."\))|XMLHttpRequest|sendBeacon') == {"/api.js"}
+    assert scripts_with(rb"\btransmit\b") == {"/api.js", "/changes.js"}
+    assert scripts_with(rb"\bnew Change\b") == {"/draft.js"}
+    assert scripts_with(rb"\bnew Draft\b") == {"/dialogs.js"}
+
+
+async def test_a_request_that_expects_another_caller_is_rejected(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        made = await callers.ok("POST", "/v1/tokens", {"name": "ada", "tenant": "acme", "scopes": ["read"]})
+        for token, expected, user, status in (
+            (made["token"], "acme%2Fada", {}, 200),
+            (made["token"], "beta/ada", {}, 401),
+            (made["token"], "acme/bob", {}, 401),
+            (made["token"], "/ada", {}, 401),
+            (made["token"], "acme/eve%20via%20ada", {"Wheelsched_User": "eve"}, 200),
+            (made["token"], "acme/eve%20via%20ada", {"Wheelsched_User": "joe"}, 401),
+            (ADMIN, "/admin-file", {}, 200),
+            (ADMIN, "acme/ada", {}, 401),
+        ):
+            assert (await callers.call("GET", "/v1/queues", token=token, Wheelsched_Caller=expected, **user)).status == status, expected

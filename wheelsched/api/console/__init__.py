@@ -6,6 +6,8 @@ and polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` wri
 - A request's path never reaches the file system: `files()` is a table that is loaded once.
 - Job content is untrusted. It is only ever inserted as text and never used as a link target. The Content Security Policy below is a
   second line of defence. A rendering hook in `parts.js` escapes control and bidirectional characters in all text.
+- Every change is an action (`draft.js`), which `dialogs.js` shows and `changes.js` sends. `tests/e2e/test_browser_actions.py` finds each
+  action by itself, and loses its responses.
 - Payloads are never parsed, because a browser would round a number such as 9007199254740993.
 
 The assets are ES modules on Preact and htm, and load nothing from other hosts. Restart the node to see an edit. Format them with `npx

@@ -111,16 +111,26 @@ export function enter(session) {
 
 // --- calls
 
-export const get = (path, query, signal = UNCANCELLED) => call("GET", path + queryString(query), { signal }).then(parse).catch(explainTimeout);
+export const get = (path, query, signal = UNCANCELLED) =>
+  call("GET", path + queryString(query), { signal })
+    .then(parse)
+    .catch(explainTimeout);
 
 /** Returns the response to a GET, for a body that must not be parsed. */
 export const getRaw = (path) => call("GET", path);
 
 /** Returns the JSON text of a resource, whose numbers parsing could change. */
-export const getText = (path) => call("GET", path, { signal: UNCANCELLED }).then((response) => response.text()).catch(explainTimeout);
+export const getText = (path) =>
+  call("GET", path, { signal: UNCANCELLED })
+    .then((response) => response.text())
+    .catch(explainTimeout);
 
 /** Returns whether a resource does not exist. */
-export const isGone = (path) => get(path).then(() => false, (error) => error.status === 404 || Promise.reject(error));
+export const isGone = (path) =>
+  get(path).then(
+    () => false,
+    (error) => error.status === 404 || Promise.reject(error),
+  );
 
 /** Returns the node's answer to a POST that changes nothing: a preview, or a request with `dry_run`. */
 export function dryRun(path, body) {
@@ -163,7 +173,10 @@ async function call(method, path, { body, signal, deadline, headers: extra, iden
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
   if (response?.status === 401 && !isProblem) {
-    throw Object.assign(new Error("The proxy no longer knows who you are. Sign on again in another tab, or reload this one."), { title: "Signed out", status: 401 });
+    throw Object.assign(new Error("The proxy no longer knows who you are. Sign on again in another tab, or reload this one."), {
+      title: "Signed out",
+      status: 401,
+    });
   }
   if (!response?.ok && !isProblem) {
     update({ isSilent: true });
@@ -176,6 +189,11 @@ async function call(method, path, { body, signal, deadline, headers: extra, iden
 
   const problem = await response.json();
   if (response.status === 401 && session === state.session) update(session ? { isLocked: true } : { session: null });
+  // The node's remedy for a list of the whole tenant is a parameter of the API.
+  const isWholeList = method === "GET" && !path.includes("/") && !/[?&]queue=/.test(path);
+  if (response.status === 403 && isWholeList && session?.queues && hasScope("read")) {
+    problem.detail = `Your token is restricted to the queues ${session.queues.join(", ")}. Open one of them, or choose it in the Queue filter.`;
+  }
   throw Object.assign(new Error(problem.detail), problem);
 }
 

@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, enter, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
+import { address, enter, href, openDialog, prefer, seesCluster, shownTenant, showsCluster, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -96,7 +96,7 @@ function Router() {
   const { section, name, query } = address();
   const module = ROUTES.find(({ path }) => path === section)?.[name ? "one" : "list"];
   if (!module) return html`<${Page} title="No such page"><${Empty} title="This address does not exist">Choose a page above.<//><//>`;
-  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")} ${state.session.tenant}" module=${module} name=${name} query=${query} />`;
+  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")} ${shownTenant()} ${showsCluster()}" module=${module} name=${name} query=${query} />`;
 }
 
 function AwaitSession({ then }) {

@@ -17,7 +17,8 @@ const SLICE_MAX = 1000;
 const SLICE_S = 60;
 const TYPED_ABOVE = 1000;
 const RATE_DEFAULT = 5;
-const OLD_NODE = "The jobs were counted by a node of an earlier release, which cannot limit the action to them. Try again on an upgraded node.";
+const OLD_NODE =
+  "The jobs were counted by a node of an earlier release, which cannot limit the action to them. Try again on an upgraded node.";
 
 /** `selection`: { job_ids } or { filter }, as the API takes it. `what`: the same in words. */
 export function BulkButton({ verb, selection, what, ...rest }) {
@@ -139,11 +140,16 @@ const actionOf = (verb, { name, done, isFinal }) =>
         hint: ({ texts: { rate }, preview: work }) => rate >= 0.1 && `Done at ${time(state.now + (work.left / rate) * 1000)}.`,
         when: (_, { preview: work }) => isPaced(verb, work) && ["asking", "stopped"].includes(work.phase),
       },
-      typed: { label: ({ preview: work }) => `Type ${work.matched} to confirm`, inputmode: "numeric", when: (_, { preview }) => mustType(preview) },
+      typed: {
+        label: ({ preview: work }) => `Type ${work.matched} to confirm`,
+        inputmode: "numeric",
+        when: (_, { preview }) => mustType(preview),
+      },
     }),
     preview: {
       on: ["upcoming"],
-      load: ({ upcoming }, { selection }) => Work.count(verb, upcoming ? { filter: { ...selection.filter, upcoming_runs: true } } : selection),
+      load: ({ upcoming }, { selection }) =>
+        Work.count(verb, upcoming ? { filter: { ...selection.filter, upcoming_runs: true } } : selection),
     },
     verb: ({ preview: work }) => (isAsking(work) ? work.matched > 0 && labelOf(verb, work) : work?.phase === "stopped" && "Continue"),
     isReady: ({ preview: work, texts }) => !mustType(work) || texts.typed.replaceAll(/\D/g, "") === String(work.matched),
@@ -196,9 +202,7 @@ function Pace({ work, rate }) {
 }
 
 function Account({ work: { phase, matched, changed, stopping, linked, isCountExact, refused, left }, done, isUnknown }) {
-  const stopped = isUnknown
-    ? "Continue finishes the action, and gives the true count."
-    : "Stopped. The remaining jobs are unchanged.";
+  const stopped = isUnknown ? "Continue finishes the action, and gives the true count." : "Stopped. The remaining jobs are unchanged.";
   const ending = { working: "Closing this stops it.", stopped, done: "Done." }[phase];
   const atLeast = isCountExact && !isUnknown ? "" : "at least ";
   return html`

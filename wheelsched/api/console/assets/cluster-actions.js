@@ -11,7 +11,8 @@ const DRAIN = defineAction("drain-node", {
   needs: "admin",
   title: ({ id }) => `Drain ${id}`,
   verb: "Drain node",
-  body: () => html`<p>The node hands over its leaderships, and its replicas if other nodes have room. Jobs keep running, and you can undo this.</p>`,
+  body: () =>
+    html`<p>The node hands over its leaderships, and its replicas if other nodes have room. Jobs keep running, and you can undo this.</p>`,
   async submit(_, { send, subject: { id } }) {
     await send("POST", `cluster/nodes/${id}:drain`, {}, { isDone: () => isDraining(id) });
     return `${id} is draining.`;
@@ -31,7 +32,8 @@ const UNDRAIN = defineAction("undrain-node", {
 
 export function DrainButton({ node, isAlone }) {
   if (node.leaves) return null; // for ever: it cannot be taken back
-  if (node.state === "draining") return html`<${ActionButton} action=${UNDRAIN} subject=${node} class="small" aria-label="Undrain ${node.id}">Undrain<//>`;
+  if (node.state === "draining")
+    return html`<${ActionButton} action=${UNDRAIN} subject=${node} class="small" aria-label="Undrain ${node.id}">Undrain<//>`;
   const refusal = isAlone && "A single node cannot be drained.";
   return html`<${ActionButton} action=${DRAIN} subject=${node} class="small" aria-label="Drain ${node.id}" refusal=${refusal}>Drain…<//>`;
 }
@@ -45,4 +47,5 @@ const RESET_BREAKER = defineAction("reset-breaker", {
 });
 
 export const ResetBreakerButton = ({ target, state }) =>
-  state !== "closed" && html`<${ActionButton} action=${RESET_BREAKER} subject=${{ target }} class="small" aria-label="Reset ${target}">Reset<//>`;
+  state !== "closed" &&
+  html`<${ActionButton} action=${RESET_BREAKER} subject=${{ target }} class="small" aria-label="Reset ${target}">Reset<//>`;

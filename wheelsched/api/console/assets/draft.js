@@ -144,10 +144,14 @@ export class Draft {
       await this.#reload(values);
       values = this.#parse(this.shownNames);
     }
-    const names = Object.keys(this.edits).filter((name) => name in values && !this.#isSame(name, this.edits[name], this.#storedTexts[name]));
+    const names = Object.keys(this.edits).filter(
+      (name) => name in values && !this.#isSame(name, this.edits[name], this.#storedTexts[name]),
+    );
     const edits = { ...this.edits };
     const earlier = [...this.#earlier];
-    let result = change.isUnknown ? "Saved. These values had been stored already." : "Nothing was changed, because these are the stored values.";
+    let result = change.isUnknown
+      ? "Saved. These values had been stored already."
+      : "Nothing was changed, because these are the stored values.";
     if (!action.isEdit || names.length) {
       if (this.#id) state.unsettled.set(this.#id, { key: change.key, edits, seen: { ...this.#seen }, tries: [...earlier, values] });
       const changed = (...wanted) => wanted.some((name) => names.includes(name));
@@ -156,7 +160,14 @@ export class Draft {
           if (mayHaveApplied(error)) this.#earlier.push(values);
           throw error;
         });
-      result = await action.submit(values, { send, subject: this.subject, preview: this.preview, changed, earlier, redraw: () => this.onChange() });
+      result = await action.submit(values, {
+        send,
+        subject: this.subject,
+        preview: this.preview,
+        changed,
+        earlier,
+        redraw: () => this.onChange(),
+      });
     }
     this.#settle();
     if (!result) return;
@@ -225,8 +236,12 @@ export class Draft {
   #placed(error) {
     const { fields, shownNames } = this;
     if (error.code === "version-mismatch") error.message = "Somebody else has just changed this. Nothing was saved, so save again.";
-    const fieldAt = (pointer) => shownNames.find((name) => (fields[name].pointers ?? [`/${name}`]).some((own) => `${pointer}/`.startsWith(`${own}/`)));
-    const parts = error.fields ? Object.entries(error.fields) : (error.errors ?? []).map(({ pointer, detail }) => [fieldAt(pointer), detail]);
+    if (error.code === "unauthenticated") error.message = "Your login had ended, so the node rejected the last request. Send it again.";
+    const fieldAt = (pointer) =>
+      shownNames.find((name) => (fields[name].pointers ?? [`/${name}`]).some((own) => `${pointer}/`.startsWith(`${own}/`)));
+    const parts = error.fields
+      ? Object.entries(error.fields)
+      : (error.errors ?? []).map(({ pointer, detail }) => [fieldAt(pointer), detail]);
     const placed = parts.filter(([name]) => shownNames.includes(name));
     const others = parts.filter(([name]) => !shownNames.includes(name)).map(([, message]) => message);
     if (error.fields || placed.length) error.message = others.join(" ");

@@ -34,7 +34,10 @@ export const CancelFlowButton = ({ flow }) => html`<${ActionButton} action=${CAN
  * would hold back. This follows `engine/flow_rerun.py`, and a browser test compares the two.
  */
 export function planRetry(tasks, task, withDependents) {
-  const memoized = (decide, known = new Map()) => (name) => known.get(name) ?? known.set(name, decide(name)).get(name);
+  const memoized =
+    (decide, known = new Map()) =>
+    (name) =>
+      known.get(name) ?? known.set(name, decide(name)).get(name);
   const isUnneeded = ({ status, started_at, finished_at }) => status === "SKIPPED" && !started_at && !finished_at;
   const isChosen = memoized((name) => {
     if (!task) return FAILED.includes(tasks[name].status) && !isUnneeded(tasks[name]);
@@ -58,7 +61,9 @@ export function planRetry(tasks, task, withDependents) {
   return {
     runs,
     repeated: runs.filter((name) => tasks[name].status === "SUCCEEDED"),
-    withdrawn: names.filter((name) => isWaiting(name) && (fateOf(name) === "unneeded" || tasks[name].after.some((one) => runs.includes(one)))),
+    withdrawn: names.filter(
+      (name) => isWaiting(name) && (fateOf(name) === "unneeded" || tasks[name].after.some((one) => runs.includes(one))),
+    ),
     unfinished: names.filter((name) => isChosen(name) && ![...ENDED, "BLOCKED"].includes(tasks[name].status)),
   };
 }
@@ -67,7 +72,8 @@ const planOf = ({ subject: { flow, task }, texts }) => planRetry(flow.tasks, tas
 
 function retryBody(draft, fields) {
   const { runs, repeated, withdrawn, unfinished } = planOf(draft);
-  if (unfinished.length) return html`${fields()}<p role="status">Nothing can be retried until these have finished: ${listed(unfinished)}.</p>`;
+  if (unfinished.length)
+    return html`${fields()}<p role="status">Nothing can be retried until these have finished: ${listed(unfinished)}.</p>`;
   const nothing = draft.subject.task ? "the tasks before it do not allow it to start" : "no task has failed";
   return html`
     ${fields()}
@@ -87,16 +93,24 @@ const RETRY = defineAction("retry-tasks", {
   fields({ flow, task }) {
     if (!task) return {};
     const [all, few] = [true, false].map((withDependents) => planRetry(flow.tasks, task, withDependents));
-    const options = { "": `${task} and all its dependents`, only: few.runs.length > 1 ? `${task} and the tasks that it held back` : `only ${task}` };
-    return { only: { label: "Tasks to run", options, when: () => String([all.runs, all.unfinished]) !== String([few.runs, few.unfinished]) } };
+    const options = {
+      "": `${task} and all its dependents`,
+      only: few.runs.length > 1 ? `${task} and the tasks that it held back` : `only ${task}`,
+    };
+    return {
+      only: { label: "Tasks to run", options, when: () => String([all.runs, all.unfinished]) !== String([few.runs, few.unfinished]) },
+    };
   },
   body: retryBody,
   isReady: (draft) => draft.change.isUnknown || (planOf(draft).runs.length > 0 && !planOf(draft).unfinished.length),
   async submit({ only }, { send, subject: { flow, task } }) {
     const after = await send("POST", `jobs/${flow.job_id}:clear`, task ? { tasks: [task], following: !only } : {});
-    const isAgain = (name) => !ENDED.includes(after.tasks[name].status) && ENDED.includes(flow.tasks[name].status);
-    const isRedone = (name) => after.tasks[name].started_at && after.tasks[name].started_at !== flow.tasks[name].started_at;
-    const again = Object.keys(after.tasks).filter((name) => isAgain(name) || isRedone(name));
+    const isAgain = (name) => {
+      const [was, is] = [flow.tasks[name], after.tasks[name]];
+      const hasChanged = is.status !== was.status || is.started_at !== was.started_at;
+      return ENDED.includes(was.status) && hasChanged && !["SKIPPED", "UPSTREAM_FAILED"].includes(is.status);
+    };
+    const again = Object.keys(after.tasks).filter(isAgain);
     const started = again.filter((name) => after.tasks[name].status !== "BLOCKED");
     if (started.length) return `Retried ${listed(started)}.`;
     return again.length ? `Waiting for their turn: ${listed(again)}.` : `No task was started now. The flow is ${after.status}.`;

@@ -18,7 +18,10 @@ export const priorityField = (value = "default") => ({
 
 /** Returns the seconds of each duration in a list such as "1m, 10m, 1h", or null if it is blank. */
 function parseDelays(text) {
-  const delays = text.split(",").map(parseDuration).filter((seconds) => seconds !== null);
+  const delays = text
+    .split(",")
+    .map(parseDuration)
+    .filter((seconds) => seconds !== null);
   // "1m 10m 1h" would be one delay of 71 minutes.
   if (/[a-z]\s+\d|\d\s+\d/.test(text)) throw new Error("Put a comma between the delays, as in 1m, 10m, 1h30m.");
   return delays.length ? delays : null;

@@ -34,7 +34,8 @@ const CLOSE = defineAction("close-parent", {
   needs: "produce",
   title: "Close the parent",
   verb: "Close parent",
-  body: () => html`<p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>`,
+  body: () =>
+    html`<p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>`,
   submit: (_, { send, subject }) => send("POST", `jobs/${subject.job_id}:close`, {}).then(() => "Closed the parent."),
 });
 

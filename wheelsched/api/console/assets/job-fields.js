@@ -71,7 +71,8 @@ export function JobFields({ fields, beside = [] }) {
     load("queues", "name");
     load("tasks", "task");
   }, []);
-  const suggestions = (kind) => html`<datalist id="known-${kind}">${names[kind]?.map((name) => name && html`<option value=${name} />`)}</datalist>`;
+  const suggestions = (kind) =>
+    html`<datalist id="known-${kind}">${names[kind]?.map((name) => name && html`<option value=${name} />`)}</datalist>`;
   return html`
     <div class="fields">${fields("queue", "task", "priority", ...beside)}</div>
     ${fields("payload")}

@@ -29,7 +29,10 @@ export function DeleteQueueButton({ queue }) {
   return html`<${ActionButton} action=${DELETE} subject=${queue} refusal=${refusal}>Delete…<//>`;
 }
 
-function declaredField({ name, title, options, placeholder, nullable, duration, hint: words = duration && "such as 90s, 12h or 30d" }, settings) {
+function declaredField(
+  { name, title, options, placeholder, nullable, duration, hint: words = duration && "such as 90s, 12h or 30d" },
+  settings,
+) {
   const value = settings[name]; // undefined until the cluster has switched to the setting's data format
   const common = { label: title, hint: words ? `${name}, ${words}` : name };
   if (options) return { ...common, options, value: String(value ?? false), parse: (text) => text === "true" };
@@ -74,7 +77,8 @@ const SAVE = defineAction("edit-queue", {
   verb: "Save settings",
   load: ({ name }) => get(`queues/${name}`),
   fields: settingFields,
-  body: ({ shownNames }, fields) => html`<div class="fields three">${fields(...shownNames.slice(0, -1))}</div>${fields("callback_rewrites")}`,
+  body: ({ shownNames }, fields) =>
+    html`<div class="fields three">${fields(...shownNames.slice(0, -1))}</div>${fields("callback_rewrites")}`,
   async submit(values, { send, subject: { name }, changed }) {
     const changes = {};
     // New delays replace the whole policy, so the rest of it must be sent with them.

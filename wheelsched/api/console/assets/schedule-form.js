@@ -34,7 +34,14 @@ function scheduleFields({ schedule, template = {}, queue }) {
     name: { label: "Name", required: true, isOptionalInPreview: true, placeholder: "daily-digest", parse: trimmed, when: () => !schedule },
     kind: { label: "Repeat", options: KINDS, value: cron || !schedule ? "cron" : every_s ? "interval" : "manual" },
     cron: { label: "Cron expression", value: cron, required: true, placeholder: "30 7 * * MON-FRI", parse: trimmed, when: isCron },
-    time_zone: { label: "Time zone", value: time_zone, placeholder: "UTC", list: "zones", parse: (text) => text.trim() || "UTC", when: isCron },
+    time_zone: {
+      label: "Time zone",
+      value: time_zone,
+      placeholder: "UTC",
+      list: "zones",
+      parse: (text) => text.trim() || "UTC",
+      when: isCron,
+    },
     every_s: { label: "Every", ...durationField(every_s), required: true, placeholder: "15m", when: ({ kind }) => kind === "interval" },
     ...jobFields({ ...job, task: job.labels?.task, payload, hasPayload }, "/job_template"),
     overlap: { label: "If a run is still active", options: OVERLAPS, value: overlap },
@@ -91,7 +98,9 @@ const CREATE = defineAction("create-schedule", {
     const body = objectText({ job_template }, { name, ...timingOf(values), overlap, missed_runs: { policy: missed_runs } });
     await send("POST", "schedules", body).catch((error) => {
       if (error.code === "idempotency-key-reused") throw createdEarlier(`the schedule ${name}`, `schedules/${name}`);
-      throw error.code === "name-taken" ? fieldError("name", `A schedule named ${name} exists. Choose another name, or edit that one.`) : error;
+      throw error.code === "name-taken"
+        ? fieldError("name", `A schedule named ${name} exists. Choose another name, or edit that one.`)
+        : error;
     });
     return { text: `Created ${name}.`, next: `schedules/${name}` };
   },

@@ -65,7 +65,10 @@ const BACKFILL = defineAction("backfill-schedule", {
     to: { label: "To", ...instantField(openedAt) },
     again: { label: "Also repeat the runs that have been deleted", type: "checkbox" },
   }),
-  preview: { on: ["from", "to", "again"], load: (values, { name }) => dryRun(`schedules/${name}:backfill`, { ...rangeOf(values), dry_run: true }) },
+  preview: {
+    on: ["from", "to", "again"],
+    load: (values, { name }) => dryRun(`schedules/${name}:backfill`, { ...rangeOf(values), dry_run: true }),
+  },
   verb: ({ preview }) => `Make ${preview?.created ? count(preview.created, "run") : "runs"}`,
   isReady: ({ preview }) => preview?.created > 0,
   body: ({ subject, preview, texts }, fields) => html`
@@ -78,9 +81,12 @@ const BACKFILL = defineAction("backfill-schedule", {
       ${preview && `This would create ${count(preview.created, "run")}, ${count(preview.existing, "exists", "exist")}${skippedText(preview.skipped, "would be")}.`}
     </p>
   `,
-  repeatRisk: ({ again }) => again && "Sending it again would repeat any new run that has been deleted since, so first clear the box above.",
+  repeatRisk: ({ again }) =>
+    again && "Sending it again would repeat any new run that has been deleted since, so first clear the box above.",
   async submit(values, { send, subject: { name }, earlier }) {
-    const { created, existing, skipped } = await send("POST", `schedules/${name}:backfill`, rangeOf(values), { deadlineS: BACKFILL_DEADLINE_S });
+    const { created, existing, skipped } = await send("POST", `schedules/${name}:backfill`, rangeOf(values), {
+      deadlineS: BACKFILL_DEADLINE_S,
+    });
     const before = earlier.length ? ` ${count(existing, "exists", "exist")} already, including any that the earlier request made.` : "";
     return `Made ${count(created, "run")} of ${name}${skippedText(skipped, "were")}.${before}`;
   },

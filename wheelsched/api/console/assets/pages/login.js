@@ -58,7 +58,7 @@ function EndedLogin() {
         current &&
         html`
         <p>This browser is now logged in as ${who(current)}, and all its tabs share one login.</p>
-        <div class="row"><button type="button" onClick=${() => enter(current)}>Continue as ${current.name}</button></div>
+        <div class="row"><button type="button" onClick=${() => enter(current)}>Continue as ${who(current)}</button></div>
       `
       }
     </div>
