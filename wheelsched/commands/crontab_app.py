@@ -73,7 +73,7 @@ async def _give_way_to_later_run(schedules: CrontabSchedules, job: Job, schedule
     try:
         later_id = await schedules.later_run(schedule, job.labels, after=job.fire_at, before=claimed_at)
     except WheelschedError as error:
-        log.warning("crontab_runs_not_read", error=str(error), code=error.code)
+        log.warning("crontab_not_stored", error=str(error), code=error.code)
         raise Snooze(_UNREAD_WAIT_S, count=False) from None
     if later_id is not None:
         log.info("crontab_run_superseded", schedule=schedule, later_run=later_id)
