@@ -517,6 +517,8 @@ class Writer:
 
     def _retry_on_a_curve(self) -> None:
         """Retry with a list, an exact factor and a random one, which come from the job, an update and the queue."""
+        if self._format < 8:
+            return  # the API rejects these fields in an earlier format
         listed = (-1, -1, -1, -1, -1, -1, 0, 0, 7)
         for retry in (listed, (4, 0, -1, -1, 1_500, 0), (2, 1_001, 5_000, -1, 1_500, 0), (2, -1, -1, -1, 3_000, -1)):
             own, updated, plain = (self._rng.randbytes(16) for _ in range(3))
@@ -661,6 +663,8 @@ class Writer:
 
     def _keep_for_own_retention(self) -> None:
         """Finish jobs with a retention of their own, and purge them too early, without naming them, and in time."""
+        if self._format < 8:
+            return  # the API rejects these fields in an earlier format
         spec, job_ids = encode_spec(JobSpec(retention_ms=0, dead_retention_ms=DAY_MS)), [bytes([number]) * 16 for number in b"OK"]
         for job_id, outcome in zip(job_ids, (Outcome.SUCCEEDED, Outcome.FATAL_FAILURE), strict=True):
             self.enter(DATA, c.Create(job_id, "a", "own", 1, -1, 0, 0, 0, spec, b"1"))

@@ -13,7 +13,7 @@ import click
 
 from wheelsched.cli.batch_requests import each, once
 from wheelsched.cli.callback_options import UNSETTABLE_TARGET_FIELDS, callback_options, merge_target
-from wheelsched.cli.errors import OK, USAGE, CommandFailed, failure_of
+from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
@@ -273,9 +273,8 @@ def _remedies_as_options() -> Iterator[None]:
     try:
         yield
     except InvalidSchedule as error:
-        failure = failure_of(error)
-        assert failure is not None
-        raise CommandFailed(_as_options(failure.message), exit_code=failure.exit_code, code=failure.code) from None
+        faults = [{**fault, "detail": _as_options(fault.get("detail", ""))} for fault in error.errors]
+        raise InvalidSchedule(_as_options(error.detail), errors=faults) from None
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:
