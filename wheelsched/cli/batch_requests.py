@@ -82,7 +82,7 @@ def each(
             if not isinstance(error, WheelschedError) or not is_rejection(error):
                 if done == 0:
                     raise
-                stopped = _stop(error, f"{done} of {len(names)} done", f"remaining: {' '.join(names[done:])}")
+                stopped = stop(error, f"{done} of {len(names)} done", f"remaining: {' '.join(names[done:])}")
                 break
             code = max(code, exit_code_of(error))
             results.append({member: name, "code": error.code, "detail": error.detail})
@@ -121,7 +121,7 @@ def concurrently(act: Callable[[P], R], items: Iterable[P]) -> Iterator[R]:
         threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
+def stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
     failure = failure_of(error) if isinstance(error, Exception) else CommandFailed("interrupted", exit_code=INTERRUPTED, code="interrupted")
     assert failure is not None
     return CommandFailed(f"{done}, then: {failure.message}\n{resume_hint}", exit_code=failure.exit_code, code=failure.code)
@@ -187,7 +187,7 @@ def send(
         except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
             if not session.remote.was_reachable:
                 raise
-            sent.stopped = _stop(error, f"{sent.done} {done}", resume_hint)
+            sent.stopped = stop(error, f"{sent.done} {done}", resume_hint)
     return sent
 
 

@@ -13,6 +13,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli import node_client
 from wheelsched.cli.importing.commands import next_runs_text
+from wheelsched.cli.importing.merge import with_record
 from wheelsched.client import Backoff
 from wheelsched.cron.importers.local_time_conversion import parse_instant
 
@@ -31,28 +32,28 @@ def crontab(tmp_path: Path) -> Path:
     return file
 
 
-class Schedules:
-    """Of a fake node that keeps what is put. `refuses`: name -> problem."""
+class Schedules(dict):
+    """The answers of a fake node that keeps what is put. `refuses` maps a name to its problem."""
 
     def __init__(self, node: ScriptedNode) -> None:
+        super().__init__({("GET", "/v1/schedules"): (200, lambda _path: {"schedules": self._listed(), "next_cursor": None})})
         self.specs: dict[str, dict[str, Any]] = {}
         self.refuses: dict[str, dict[str, Any]] = {}
         self._node = node
-        node.answers["POST", "/v1/schedules:batch"] = (200, self._put)
-        node.answers["GET", "/v1/schedules"] = (200, lambda _path: {"schedules": self._listed(), "next_cursor": None})
+        node.answers = self
 
     def _listed(self) -> list[dict[str, Any]]:
-        return [{"shadow": False, "version": 1, **spec} for spec in self.specs.values()]
+        return [{"name": name, "shadow": False, "version": 1, **spec} for name, spec in self.specs.items()]
 
-    def _put(self, _path: str) -> dict[str, Any]:
-        results = []
-        for spec in self._node.asked[-1][2]["schedules"]:
-            if refused := self.refuses.get(spec["name"]):
-                results.append({"status": refused["status"], "problem": refused})
-            else:
-                self.specs[spec["name"]] = spec
-                results.append({"status": 200, "schedule": {**spec, "version": 1}})
-        return {"results": results}
+    def get(self, request, default=None):
+        method, path = request
+        if method not in ("PUT", "PATCH"):
+            return super().get(request, default)
+        name = path.rpartition("/")[2]
+        if refused := self.refuses.get(name):
+            return refused["status"], refused
+        self.specs[name] = self.specs.get(name, {}) | next(asked[2] for asked in self._node.asked[::-1] if asked[:2] == request)
+        return 200, {"version": 1}
 
 
 @pytest.fixture
@@ -99,12 +100,12 @@ def test_apply_puts_each_schedule_and_twice_the_same(call_import: Call, node: Sc
     planned = json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]
     code, out, _ = call_import("crontab", crontab, "--apply", "--shadow")
     assert code == 0 and f"2 schedules stored at {node.url} in shadow mode" in out
-    first = dict(schedules.specs)
-    assert first == {schedule["name"]: {"name": schedule["name"], **schedule["spec"], "shadow": True} for schedule in planned}
+    assert schedules.specs == {schedule["name"]: with_record({**schedule["spec"], "shadow": True}) for schedule in planned}
     code, out, _ = call_import("crontab", crontab, "--apply", "--json")
-    assert json.loads(out)["applied"] == [{"name": name, "version": 1} for name in first]
-    assert {name: {**spec, "shadow": True} for name, spec in schedules.specs.items()} == first
-    assert "stop the old scheduler" in call_import("crontab", crontab, "--apply")[1]
+    assert json.loads(out)["applied"] == [{"name": schedule["name"], "version": 1} for schedule in planned]
+    assert schedules.specs == {schedule["name"]: with_record({**schedule["spec"], "shadow": False}) for schedule in planned}
+    code, out, err = call_import("crontab", crontab, "--apply")
+    assert code == 0 and "stop the old scheduler" in out, err
 
 
 def test_an_incomplete_import_fails_and_does_not_say_to_stop_the_old_scheduler(
@@ -121,7 +122,7 @@ def test_refusals_are_told_with_exit_code_1(call_import: Call, schedules: Schedu
     code, out, _ = call_import("crontab", crontab, "--apply")
     assert code == 1 and f"rejected: {name}: no such thing" in out and "1 schedule stored" in out
     code, out, _ = call_import("crontab", crontab, "--apply", "--json")
-    assert code == 1 and json.loads(out)["refused"] == [{"name": name, "problem": refused}]
+    assert code == 1 and json.loads(out)["refused"] == [{"name": name, "problem": refused | {"title": "Invalid schedule"}}]
 
 
 @pytest.mark.slow

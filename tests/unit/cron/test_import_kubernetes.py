@@ -217,7 +217,7 @@ def test_the_mark_of_the_source_is_kept_among_many_labels() -> None:
     plan = read_kubernetes(json.dumps(document), the_settings(prefix="eu-", origin="prod\udcff"))
     (schedule,) = plan.schedules
     kept = schedule.job_template["labels"]
-    assert kept["import"] == plan.mark == "k8s-cronjob eu- prod?" and kept["cronjob"] == "a" and len(kept) == 16
+    assert kept["import"] == plan.mark == "k8s-cronjob eu- prod?" and kept["cronjob"] == "a" and len(kept) == 15
     assert any("label-19" in warning for warning in schedule.warnings)
 
 

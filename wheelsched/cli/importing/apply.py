@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from wheelsched.cli.batch_requests import send
+from wheelsched.cli.batch_requests import concurrently, is_rejection, stop
 from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
-from wheelsched.cli.node_client import BatchItemResult
+from wheelsched.cli.importing.merge import merge, with_record
 from wheelsched.cli.options import CommandContext
 from wheelsched.core import exact_json
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import NotFound, VersionMismatch, WheelschedError
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import ImportPlan
+    from wheelsched.cron.importers import ImportPlan, ScheduleToImport
+
+_TRIES: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +28,7 @@ class ApplyMode:
     shadow: bool
     prune: bool
     strict: bool
+    overwrite: bool
     is_whole_source: bool
 
 
@@ -34,6 +37,8 @@ class ImportOutcome:
     """What `import --apply` did to each schedule.
 
     `taken` has the names that were left alone, because their schedules are not this import's. Each maps to the reason.
+    `conflicts` has those left alone because the import would overwrite a user's change, and `edited` those that were stored with the
+    user's changes. Each maps to the fields.
     `live` lists running schedules that were left unchanged because of `--shadow`, which only records what would have run.
     `gone` lists schedules that are no longer in the source but were not deleted, and `deleted` those that were.
     `kept` lists schedules that were not deleted because they may still be in the source, in an entry that could not be imported.
@@ -42,6 +47,8 @@ class ImportOutcome:
     applied: list[dict[str, Any]] = field(default_factory=list)
     refused: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
     taken: dict[str, str] = field(default_factory=dict)
+    conflicts: dict[str, list[str]] = field(default_factory=dict)
+    edited: dict[str, list[str]] = field(default_factory=dict)
     live: list[str] = field(default_factory=list)
     gone: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
@@ -50,47 +57,123 @@ class ImportOutcome:
     stopped: CommandFailed | None = None
 
     def is_complete(self, plan: ImportPlan) -> bool:
-        return not (plan.problems or self.refused or self.taken or self.stopped)
+        return not (plan.problems or self.refused or self.taken or self.conflicts or self.stopped)
 
     def document(self) -> dict[str, Any]:
         refused = [{"name": name, "problem": problem} for name, problem in self.refused]
         lists = {"taken": list(self.taken), "live": self.live, "gone": self.gone, "deleted": self.deleted, "kept": self.kept}
-        return {"applied": self.applied, "refused": refused, **lists}
+        return {"applied": self.applied, "refused": refused, "conflicts": self.conflicts, "edited": self.edited, **lists}
+
+
+@dataclass(frozen=True, slots=True)
+class _Write:
+    """A conditional request for one schedule. It creates the schedule if `version` is None, and an empty `body` needs no request."""
+
+    schedule: ScheduleToImport
+    body: Mapping[str, Any]
+    version: int | None = None
+    kept: Sequence[str] = ()
 
 
 def apply_plan(session: CommandContext, plan: ImportPlan, mode: ApplyMode) -> ImportOutcome:
     there, outcome = _existing_schedules(session, plan), ImportOutcome()
-    wanted = []
-    for schedule in plan.schedules:
-        before = there.get(schedule.name)
-        if before is not None and (why := _why_taken(plan, before)):
-            outcome.taken[schedule.name] = why
-        elif mode.shadow and before is not None and not before["shadow"]:
-            # The schedule is live, and a user who only wants a shadow run would not expect it to stop.
-            outcome.live.append(schedule.name)
-        else:
-            wanted.append(schedule)
-    if mode.strict and outcome.taken:
+    writes = [write for schedule in plan.schedules if (write := _decide(plan, schedule, there.get(schedule.name), mode, outcome))]
+    if mode.strict and (outcome.taken or outcome.conflicts):
         return outcome
-
-    def on_done(name: str, result: BatchItemResult) -> None:
-        outcome.applied.append({"name": name, "version": result.schedule["version"]})
-        outcome.unchanged += name in there and there[name].get("version") == result.schedule["version"]
-
-    sent = send(
-        session,
-        "/v1/schedules:batch",
-        "schedules",
-        ((schedule.name, exact_json.encode({"name": schedule.name, **schedule.spec(shadow=mode.shadow)})) for schedule in wanted),
-        doing="creating schedules",
-        done="schedules stored",
-        on_done=on_done,
-        resume_hint="repeat the command; schedules that were already stored will not change",
-    )
-    outcome.refused, outcome.stopped = sent.refused, sent.stopped
-    if sent.stopped is None:
-        _delete_obsolete(session, plan, there, outcome, mode)
+    try:
+        for _ in range(_TRIES):
+            overtaken = _send(session, writes, outcome)
+            # Somebody else wrote these after they were read, or the response to our own write was lost.
+            writes = [write for one in overtaken if (write := _decide(plan, one, _fetch(session, one.name), mode, outcome))]
+    except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
+        hint = "repeat the command; schedules that were already stored will not change"
+        outcome.stopped = stop(error, f"{len(outcome.applied)} schedules stored", hint)
+        return outcome
+    outcome.taken |= {write.schedule.name: "somebody else keeps changing it; repeat the command" for write in writes}
+    _delete_obsolete(session, plan, there, outcome, mode)
     return outcome
+
+
+def _decide(
+    plan: ImportPlan, schedule: ScheduleToImport, stored: Mapping[str, Any] | None, mode: ApplyMode, outcome: ImportOutcome
+) -> _Write | None:
+    """Return the write that imports `schedule`, or record in `outcome` why the stored one must be left alone."""
+    spec = schedule.spec(shadow=mode.shadow)
+    if stored is None:
+        return _Write(schedule, with_record(spec))
+    if why := _why_taken(plan, stored):
+        outcome.taken[schedule.name] = why
+        return None
+    if mode.shadow and not stored["shadow"]:
+        # The schedule is live, and a user who only wants a shadow run would not expect it to stop.
+        outcome.live.append(schedule.name)
+        return None
+    merged = merge(spec, stored)
+    if merged.conflicts and not mode.overwrite:
+        outcome.conflicts[schedule.name] = merged.conflicts
+        return None
+    return _Write(schedule, merged.changes, stored["version"], merged.kept)
+
+
+def _send(session: CommandContext, writes: Sequence[_Write], outcome: ImportOutcome) -> list[ScheduleToImport]:
+    """Send the writes and record their results. Return the schedules whose precondition failed.
+
+    A batch has no preconditions, so each schedule gets its own request.
+    """
+    client, failures = session.client, list[Exception]()
+
+    def store(write: _Write) -> int | WheelschedError | None:
+        if failures:
+            return None
+        if not write.body:
+            return write.version
+        method, condition = ("PUT", {"If-None-Match": "*"}) if write.version is None else ("PATCH", _if_match(write.version))
+        try:
+            answer = client.request(method, _path(write.schedule.name), exact_json.encode(write.body), headers=condition)
+        except (CommandFailed, WheelschedError) as error:
+            if isinstance(error, WheelschedError) and is_rejection(error):
+                return error
+            failures.append(error)
+            return None
+        return int(exact_json.read(answer)["version"])
+
+    overtaken = []
+    with session.output.progress() as bar:
+        task = bar.add_task("storing schedules", total=len(writes)) if bar and writes else None
+        for write, result in zip(writes, concurrently(store, writes), strict=True):
+            name = write.schedule.name
+            if isinstance(result, VersionMismatch):
+                overtaken.append(write.schedule)
+            elif isinstance(result, WheelschedError):
+                outcome.refused.append(
+                    (name, {"code": result.code, "status": result.status, "title": result.title, "detail": result.detail})
+                )
+            elif result is not None:
+                outcome.applied.append({"name": name, "version": result})
+                outcome.unchanged += result == write.version
+                if write.kept:
+                    outcome.edited[name] = list(write.kept)
+            if bar is not None and task is not None:
+                bar.advance(task)
+    if failures:
+        raise failures[0]
+    return overtaken
+
+
+def _fetch(session: CommandContext, name: str) -> dict[str, Any] | None:
+    try:
+        stored: dict[str, Any] = session.remote.get(_path(name))
+    except NotFound:
+        return None
+    return stored
+
+
+def _path(name: str) -> str:
+    return f"/v1/schedules/{name}"
+
+
+def _if_match(version: int) -> dict[str, str]:
+    return {"If-Match": f'"v{version}"'}
 
 
 def _why_taken(plan: ImportPlan, schedule: Mapping[str, Any]) -> str | None:
@@ -146,7 +229,7 @@ def _delete_obsolete(session: CommandContext, plan: ImportPlan, there: Mapping[s
     with_problem = {name for problem in plan.problems for name in problem.names}
     is_complete = not plan.unidentified
     for name, schedule in there.items():
-        if name in planned or (mode.shadow and not schedule["shadow"]) or not _is_of(plan, schedule):
+        if name in planned or (mode.shadow and not schedule["shadow"]) or _why_taken(plan, schedule):
             continue
         is_double = _first(plan, name) in put
         if not (is_double or mode.is_whole_source):
@@ -161,7 +244,10 @@ def _delete_obsolete(session: CommandContext, plan: ImportPlan, there: Mapping[s
             continue
         try:
             with suppress(NotFound):
-                session.client.schedules.delete(name)
+                session.remote.call("DELETE", _path(name), headers=_if_match(schedule["version"]))
+        except VersionMismatch:
+            outcome.taken[name] = "it was changed during the import, so it was not deleted; repeat the command"
+            continue
         except (CommandFailed, WheelschedError) as error:
             outcome.stopped = failure_of(error)
             return
@@ -181,6 +267,13 @@ def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOut
         output.say(f"rejected: {name}: {problem.get('detail')}")
     for name, why in outcome.taken.items():
         output.say(f"not stored: {name}: {why}")
+    for name, fields in outcome.conflicts.items():
+        remedy = "make the two agree, or take the source's values with --overwrite"
+        output.say(
+            f"not stored: {name}: it was changed after it was imported, and conflicts with the source in {', '.join(fields)}; {remedy}"
+        )
+    for name, fields in outcome.edited.items():
+        output.say(f"{name}: kept what was changed after it was imported: {', '.join(fields)}")
     mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
     output.say(f"{counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
     if outcome.unchanged:

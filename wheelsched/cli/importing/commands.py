@@ -36,7 +36,8 @@ def imports() -> None:
     """Import schedules from another scheduler.
 
     Each command prints the planned schedules, what cannot be imported, and when the old scheduler would run differently in the coming year.
-    Nothing is created without --apply. The exit code is 1 if an entry has a problem, or if its name is taken.
+    Nothing is created without --apply. The exit code is 1 if an entry has a problem. With --apply, it is also 1 if a name is taken,
+    or if the source conflicts with a change that you made to an imported schedule.
 
     \b
     Example:
@@ -62,6 +63,7 @@ class _ImportOptions:
     shadow: bool
     prune: bool
     strict: bool
+    overwrite: bool
 
 
 def check_name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
@@ -92,6 +94,7 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
     @click.option("--shadow", is_flag=True, help="Record what would have run, without running it.")
     @click.option("--prune", is_flag=True, help="With --apply, delete imported schedules that are no longer in the source.")
     @click.option("--strict", is_flag=True, help="Create nothing if any entry cannot be imported.")
+    @click.option("--overwrite", is_flag=True, help="Where the source conflicts with a change to an imported schedule, use the source.")
     @remote_options
     @functools.wraps(command)
     def wrapped(
@@ -105,6 +108,7 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
         shadow: bool,
         prune: bool,
         strict: bool,
+        overwrite: bool,
         **options: Any,
     ) -> Any:
         if prune and not apply:
@@ -113,7 +117,8 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
             source = _PIPE if str(file) == _PIPE else str(file.absolute())
         if prune and source == _PIPE:
             raise click.UsageError("--prune needs --source with a pipe, to tell this source's schedules from those of other pipes")
-        return command(*args, file=file, wanted=_ImportOptions(queue, prefix, zone, source, apply, shadow, prune, strict), **options)
+        wanted = _ImportOptions(queue, prefix, zone, source, apply, shadow, prune, strict, overwrite)
+        return command(*args, file=file, wanted=wanted, **options)
 
     return wrapped  # type: ignore[return-value]
 
@@ -239,7 +244,13 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
     if failed and wanted.strict and wanted.apply:
         session.output.say("nothing was created because of --strict")
     elif wanted.apply:
-        mode = ApplyMode(shadow=wanted.shadow, prune=wanted.prune, strict=wanted.strict, is_whole_source=wanted.source != _PIPE)
+        mode = ApplyMode(
+            shadow=wanted.shadow,
+            prune=wanted.prune,
+            strict=wanted.strict,
+            overwrite=wanted.overwrite,
+            is_whole_source=wanted.source != _PIPE,
+        )
         outcome = apply_plan(session, plan, mode)
         document |= outcome.document()
         failed, stopped = not outcome.is_complete(plan), outcome.stopped

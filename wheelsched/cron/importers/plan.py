@@ -34,6 +34,7 @@ from wheelsched.cron.long_steps import without_long_steps
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"
+_SOURCE_LABELS_MAX: Final = LABELS_MAX - 1  # Storing a schedule adds a label that records its fields.
 _CONCURRENCY_MAX: Final = 1_000_000
 _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
@@ -446,14 +447,14 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
     kept: dict[str, str] = {}
     dropped: list[str] = []
     for key, value in labels.items():
-        fits = 0 < len(key) <= LABEL_KEY_LENGTH_MAX and len(value) <= LABEL_VALUE_LENGTH_MAX and len(kept) < LABELS_MAX
+        fits = 0 < len(key) <= LABEL_KEY_LENGTH_MAX and len(value) <= LABEL_VALUE_LENGTH_MAX and len(kept) < _SOURCE_LABELS_MAX
         if fits:
             kept[key] = value
         else:
             dropped.append(key)
     if not dropped:
         return kept, ()
-    return kept, (f"left out of the labels ({LABELS_MAX} at most, keys up to {LABEL_KEY_LENGTH_MAX} characters): {', '.join(dropped)}",)
+    return kept, (f"left out of the labels ({_SOURCE_LABELS_MAX} at most, keys up to {LABEL_KEY_LENGTH_MAX} characters): {', '.join(dropped)}",)
 
 
 def read_plan(text: str, place: str) -> list[ScheduleToImport]:
