@@ -99,17 +99,11 @@ class _JobFacts(TypedDict, total=False):
     conflict: str
 
 
-class _ScheduleFacts(TypedDict, total=False):
-    name: str
-    version: int
-
-
 class BatchItemResult(msgspec.Struct):
     """The result of one item in a batch response. Payloads are not decoded, because one such as `1e400` would fail the whole batch."""
 
     status: int
     job: _JobFacts = {}
-    schedule: _ScheduleFacts = {}
     problem: dict[str, Any] = {}
 
     def value(self) -> BatchItemResult | WheelschedError:
