@@ -20,6 +20,6 @@ def _section(table: FieldTable) -> str:
 def _detail(row: FieldRow) -> str:
     if row.handling != "problem":
         return row.text
-    harmless = " or ".join(f"`{str(value).lower() if isinstance(value, bool) else value}`" for value in row.harmless)
+    harmless = " or ".join(dict.fromkeys(f"`{str(value).lower() if isinstance(value, bool) else value}`" for value in row.harmless))
     sentences = (row.text, row.remedy, *([f"the value {harmless} is accepted"] if harmless else []))
     return " ".join(f"{text[:1].upper()}{text[1:]}." for text in sentences)

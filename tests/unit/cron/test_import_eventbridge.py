@@ -90,6 +90,33 @@ def test_the_values_of_a_containers_variables_are_not_stored() -> None:
     assert sent == {"containerOverrides": [{"name": "main", "environment": [{"name": "PGPASSWORD"}]}]}
 
 
+@pytest.mark.parametrize(
+    ("arn", "given", "stored"),
+    [
+        (
+            "arn:aws:codebuild:us-east-1:1:project/site",
+            {"environmentVariablesOverride": [{"name": "PW", "value": "hunter2"}]},
+            {"environmentVariablesOverride": [{"name": "PW"}]},
+        ),
+        ("arn:aws:scheduler:::aws-sdk:sagemaker:createProcessingJob", {"Environment": {"PW": "hunter2"}}, {"Environment": {"PW": None}}),
+        (
+            "arn:aws:scheduler:::aws-sdk:lambda:updateFunctionConfiguration",
+            {"Environment": {"Variables": {"PW": "hunter2"}}},
+            {"Environment": {"Variables": {"PW": None}}},
+        ),
+        (LAMBDA, {"environment": {"stage": "prod"}}, {"environment": {"stage": "prod"}}),
+    ],
+)
+def test_the_values_of_other_services_variables_are_not_stored(arn, given, stored) -> None:
+    assert job_of({"Arn": arn, "Input": json.dumps(given)})["payload"]["input"] == stored
+
+
+def test_variables_in_an_input_that_is_not_json_are_a_problem() -> None:
+    text = '{"try": <aws.scheduler.attempt-number>, "containerOverrides": [{"environment": [{"name": "PW", "value": "hunter2"}]}]}'
+    why = refusal(read_eventbridge(json.dumps(SCHEDULE | {"Target": {"Arn": ECS, "Input": text}}), the_settings()))
+    assert "has environment variables" in why and "hunter2" not in why
+
+
 def a_rule(expression: str = "cron(0 8 * * ? *)", **given: Any) -> dict[str, Any]:
     return {"Name": "r", "ScheduleExpression": expression, "State": "ENABLED", "EventBusName": "default", **given}
 

@@ -76,7 +76,7 @@ def merge(spec: Mapping[str, Any], stored: Mapping[str, Any]) -> MergedSchedule:
     else:
         # Nobody has changed a first version. In a later one, any difference may be the user's.
         imported = current if stored["version"] == 1 else {"shadow": current["shadow"], "paused": "", "anchor_at": ""}
-    updated, kept, conflicts = [], [], []
+    updated, kept, conflicts = list[str](), list[str](), list[str]()
     for name in _FIELDS:
         before = imported.get(name)
         if current[name] == source[name] or _is_settled(name, source[name], before, kept):

@@ -25,12 +25,13 @@ from wheelsched.cron.importers.aws_unresolved_values import (
     walk,
 )
 from wheelsched.cron.importers.fields import eventbridge as fields
-from wheelsched.cron.importers.plan import attempts_of
+from wheelsched.cron.importers.plan import ImportEntryRejected, attempts_of
 from wheelsched.cron.importers.typed_fields import JsonFieldReader
 
 DEFAULT_QUEUE: Final = "eventbridge"
 _LAMBDA_DELAYS_S: Final = (60, 120)
 _LAMBDA_TIMEOUT_S_MAX: Final = 900
+_VARIABLES: Final = re.compile(r'"environment(variables(override)?)?"\s*:\s*[\[{]', re.IGNORECASE)
 _LAMBDA_ARN: Final = re.compile(r"arn:[^:]*:lambda:")
 
 
@@ -60,7 +61,7 @@ def read_target(target: JsonFieldReader, export: str, warnings: list[str]) -> Ta
     address, queue = _address_and_queue(target, export, warnings)
     payload: dict[str, Any] = {"target": address}
     if (given := target.text("Input")) is not None:
-        payload["input"] = _input(given, warnings)
+        payload["input"] = _input(given, warnings, is_api_call=":aws-sdk:" in address)
     function = _function_of(target.get("Arn"), payload.get("input"))
     if function is None:
         return TargetJob(queue, payload, single_run(attempts))
@@ -119,7 +120,7 @@ def _address_and_queue(target: JsonFieldReader, export: str, warnings: list[str]
     return text, valid_name(target_name(text))
 
 
-def _input(text: str, warnings: list[str]) -> Any:
+def _input(text: str, warnings: list[str], *, is_api_call: bool) -> Any:
     """Convert a target's `Input` for the payload: parse it if it is JSON, keeping numbers exact, and otherwise return the text."""
     if "<aws.scheduler." in text:
         warnings.append(
@@ -129,20 +130,36 @@ def _input(text: str, warnings: list[str]) -> Any:
     try:
         value = load_one_json(text, allow_repeats=True)
     except TextFileReadError as error:
+        if _VARIABLES.search(text):
+            what = "Input has environment variables, but is not JSON, so their values cannot be left out"
+            raise ImportEntryRejected(what, "make it JSON, with each placeholder in quotes") from None
         if text.lstrip().startswith(("{", "[")):
             warnings.append(f"Input is {error.what}, so it is passed as text")
         return text
     reject_repeated_keys(value, None)
-    if names := _remove_variable_values(value):
+    if names := _remove_variable_values(value, is_api_call=is_api_call):
         warnings.append(f"the values of variables are not stored, so set them on the worker: {', '.join(names)}")
     return value
 
 
-def _remove_variable_values(sent: Any) -> list[str]:
-    """Remove the values from the environments that an input gives to ECS or Batch containers, and return the variables' names."""
+def _remove_variable_values(sent: Any, *, is_api_call: bool) -> list[str]:
+    """Remove the values from the environments in an input, and return the variables' names.
+
+    Any input may have the overrides of ECS, Batch or CodeBuild. Another `environment` is the application's own data, unless the input is
+    a request to an AWS API.
+    """
+    overrides = _members_named(walk(sent), "containeroverrides")
+    environments = _members_named(walk(sent if is_api_call else overrides), "environment")
+    environments += _members_named(walk(sent), "environmentvariablesoverride")
+    if is_api_call:
+        environments += _members_named(walk(sent), "environmentvariables") + _members_named(environments, "variables")
     names = []
-    for overrides in _members_named(walk(sent), "containeroverrides"):
-        for variable in walk(_members_named(walk(overrides), "environment")):
+    for environment in environments:
+        if isinstance(environment, dict):
+            mapped = [name for name, value in environment.items() if isinstance(value, str)]
+            environment.update(dict.fromkeys(mapped))
+            names += mapped
+        for variable in environment if isinstance(environment, list) else ():
             if isinstance(variable, dict):
                 names += [str(name) for name in _members_named([variable], "name")]
                 for key in ("value", "Value"):

@@ -454,7 +454,9 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
             dropped.append(key)
     if not dropped:
         return kept, ()
-    return kept, (f"left out of the labels ({_SOURCE_LABELS_MAX} at most, keys up to {LABEL_KEY_LENGTH_MAX} characters): {', '.join(dropped)}",)
+    return kept, (
+        f"left out of the labels ({_SOURCE_LABELS_MAX} at most, keys up to {LABEL_KEY_LENGTH_MAX} characters): {', '.join(dropped)}",
+    )
 
 
 def read_plan(text: str, place: str) -> list[ScheduleToImport]:

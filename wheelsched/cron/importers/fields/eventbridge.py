@@ -40,7 +40,7 @@ TARGET: Final = FieldTable(
         "of up to 15 minutes. Any other target gets one, with no time limit.",
     ),
     translated("Id", "The end of the name, if a rule has several targets."),
-    translated("Input", "The payload's `input`, without the values of a container's environment variables."),
+    translated("Input", "The payload's `input`, without the values of variables for ECS, Batch, CodeBuild or an `aws-sdk` target."),
     translated("BatchParameters EcsParameters", "See the next table."),
     problem(
         "InputPath InputTransformer",
