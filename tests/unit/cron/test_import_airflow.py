@@ -38,6 +38,12 @@ def test_a_cron_expression_needs_a_zone_even_if_the_next_run_agrees() -> None:
     assert only(read(exported("2:00:00"), zone=None)).every_s == 7_200
 
 
+@pytest.mark.parametrize(("catchup", "day", "is_behind"), [(True, "10-06", True), (True, "11-06", False), (False, "10-06", False)])
+def test_the_runs_that_a_dag_has_yet_to_catch_up_are_reported(catchup: bool, day: str, is_behind: bool) -> None:
+    schedule = only(read(exported("5 6 * * *", catchup=catchup, next_dagrun_run_after=f"2026-{day}T06:05:00Z")))
+    assert any(f"schedules backfill nightly --from 2026-{day}T06:05:00Z" in text for text in schedule.warnings) == is_behind
+
+
 def test_an_interval_is_anchored_at_the_next_run() -> None:
     text = exported("2:00:00", start_date="2026-01-01T00:00:00Z", next_dagrun_run_after="2026-11-05T09:17:00Z")
     assert only(read(text)).spec()["anchor_at"] == "2026-11-05T09:17:00Z"

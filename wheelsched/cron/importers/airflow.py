@@ -131,6 +131,11 @@ def _read_dag(collector: ImportPlanBuilder, exported: JsonFieldReader, catchup: 
     next_run_ms = dag.instant("next_dagrun_run_after") or dag.instant("next_dagrun_create_after")
     if next_run_ms is not None:
         schedule = _agreeing(collector, schedule, next_run_ms)
+        if catches_up and next_run_ms < collector.settings.now_ms:
+            # The export may just be old, and then creating these runs would repeat them.
+            since = format_instant(next_run_ms)
+            remedy = f"if Airflow has not made them, use `wheelsched schedules backfill {schedule.name} --from {since}`"
+            schedule = replace(schedule, warnings=(f"the runs since {since} are not created; {remedy}",))
     elif every_s is not None:
         schedule = replace(schedule, warnings=("Airflow counts an interval from its last run, which the export does not have",))
     collector.add(_bounded(collector, schedule, dag, next_run_ms))
