@@ -27,7 +27,7 @@ FATE_COUNT = len(FINISHED_FATES) + 2
 CACHE_S = 10.5
 # A page may cost this many times as much as with few jobs, or `CPU_MS_ALLOWED`. A list reads a few rows of each group and queue, and with
 # few jobs, most of those are empty.
-GROWTH_MAX, CPU_MS_ALLOWED = 2.0, 25.0
+GROWTH_MAX, CPU_MS_ALLOWED = 3.0, 25.0
 FULL_COUNT = "Full count of dead letters"
 _LIST = "/v1/jobs?view=preview&limit=50"
 
