@@ -21,6 +21,7 @@ from playwright.async_api import Browser, Page, Route, expect
 from tests.harness.browser import (
     CHROMIUM,
     EMPTY_PAGES,
+    FIREFOX,
     NINE_O_ONE,
     SATURDAY,
     User,
@@ -145,7 +146,8 @@ async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None
     await user.write("Callback rewrites", '[{"from": "http://a.example", "to": "http://b.example"}]')
     async with user.page.expect_request(lambda request: request.method == "PATCH") as saving:
         await user.press("Save settings")
-    assert (await saving.value).post_data_json.keys() == {"max_concurrency", "retry", "callback_rewrites"}
+    if not FIREFOX:  # It does not report the bodies of requests.
+        assert (await saving.value).post_data_json.keys() == {"max_concurrency", "retry", "callback_rewrites"}
     await user.sees("4 of 20")
     assert (await node.client.queues.get("thumbnails")).paused
     assert (await node.client.queues.get("mail")).settings.retry == {"max_attempts": 3}

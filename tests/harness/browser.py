@@ -97,6 +97,9 @@ class User:
             await self.page.keyboard.press("ControlOrMeta+a")
             await self.page.keyboard.type(text)
         else:
+            if FIREFOX:  # There, `fill` appends to a number field.
+                await field.press("ControlOrMeta+a")
+                await field.press("Delete")
             await field.fill(text)
         if enter:
             await field.press("Enter")
