@@ -33,7 +33,7 @@ MISTAKES = [
     (lambda job: Retry("later"), TypeError, "after_s must be .* not str.*error="),
     (lambda job: Snooze(None), TypeError, "after_s must be .* not NoneType"),
     (lambda job: send.options(retry=3).delay(), TypeError, "retry=3 .*max_attempts"),
-    (lambda job: send.options(retry="3").delay(), AttributeError, "retry='3' .*max_attempts"),
+    (lambda job: send.options(retry="3").delay(), TypeError, "retry='3' .*max_attempts"),
     (lambda job: send.options(retry={"max_attempts": "x"}).delay(), ValueError, "not a valid retry policy"),
     (lambda job: send.options(labels=["urgent"]).delay(), TypeError, "labels must be a mapping, not list"),
     (lambda job: send.options(run_at=timedelta(1)).delay(), AttributeError, "run_at .* not timedelta.*delay_s"),

@@ -295,7 +295,8 @@ class Task(Generic[R, P]):
                 attempts_of(work_of({"retry": new.retry})["retry"])
             except (TypeError, ValueError, AttributeError) as error:
                 problem = f"task {self._title!r}: retry={new.retry!r} is not a valid retry policy"
-                raise type(error)(f'{problem}; pass a RetryPolicy or a mapping, as in retry={{"max_attempts": 3}}') from None
+                kind = ValueError if isinstance(error, ValueError) else TypeError
+                raise kind(f'{problem}; pass a RetryPolicy or a mapping, as in retry={{"max_attempts": 3}}') from None
         try:
             return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
         except TypeError as error:
