@@ -1035,9 +1035,10 @@ _decode = msgspec.msgpack.Decoder(EntryPayload).decode
 
 def encode_entry(entry: EntryPayload, buffer: bytearray | None = None) -> bytes:
     """Encode a log entry's payload. A `buffer` that the caller keeps for this purpose saves growing a new one in many steps."""
+    fields = entry if entry.doubt_ms else (entry.version, entry.stamp_ms, entry.commands, entry.may_fire)  # as in format 7
     if buffer is None:
-        return _encode(entry)
-    _encode_into(entry, buffer)
+        return _encode(fields)
+    _encode_into(fields, buffer)
     return bytes(buffer)
 
 
