@@ -7,7 +7,7 @@ action, add the data that makes its button appear to `shop`.
 import asyncio
 import json
 import re
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count, product
 
@@ -25,6 +25,7 @@ from tests.harness.socket_cluster import cluster_of, in_memory, member
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.api import serve
 from wheelsched.client import AsyncClient
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App
 
@@ -269,6 +270,11 @@ async def test_every_action_happens_once_if_its_response_is_lost(page, node, gua
         stack.push_async_callback(server.close)
 
         async def members():
+            while True:
+                with suppress(Unavailable, OutcomeUnknown):  # during an election
+                    await cluster.nodes["n1"].access.catch_up()
+                    break
+                await asyncio.sleep(0.1)
             view = await cluster.view()
             return [member(view, name).state == "draining" for name in cluster.nodes]
 
@@ -329,7 +335,7 @@ async def test_a_form_that_is_edited_after_a_lost_response_links_to_the_first_jo
 
 
 @pytest.mark.blocking_allowed  # while nginx starts
-@pytest.mark.parametrize("way", ["direct", "nginx"])
+@pytest.mark.parametrize("way", [pytest.param("direct", marks=pytest.mark.soak), "nginx"])
 async def test_two_tabs_with_two_logins_never_change_the_wrong_tenant(browser, guarded, tmp_path, way):
     node, clients, tokens = guarded
     async with AsyncExitStack() as stack:

@@ -173,7 +173,7 @@ async function call(method, path, { body, signal, deadline, headers: extra, iden
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
   if (response?.status === 401 && !isProblem) {
-    throw Object.assign(new Error("The proxy no longer knows who you are. Sign on again in another tab, or reload this one."), {
+    throw Object.assign(new Error("The proxy no longer knows who you are. Reload the page to sign on again. To keep what you have typed, do that in another tab."), {
       title: "Signed out",
       status: 401,
     });
