@@ -182,6 +182,32 @@ async def test_the_node_is_private_stops_last_and_its_directory_grows_into_a_clu
     assert "belongs to cluster" in machine.run(*WORKER, "--data-dir", "jobs", code=2)
 
 
+def test_the_node_stops_last_when_every_process_gets_sigterm_and_its_backup_is_restored(machine):
+    worker = machine.start_worker()
+    with machine.client() as client:
+        held = client.jobs.create("held")
+    wait_until((machine.folder / "started").exists, timeout_s=PATIENCE_S)
+    node = machine.node()
+    os.kill(node.pid, signal.SIGTERM)
+    worker.terminate()
+    machine.wait_for(worker, "worker_stopping")
+    (machine.folder / "release").touch()
+    assert worker.wait(PATIENCE_S) == 0
+    assert not system.is_running(node) and "node_ended" not in worker.log.read_text()
+
+    machine.run("-m", "wheelsched", "backup", "copy", "--data-dir", "jobs")
+    restore = ("-m", "wheelsched", "restore", "copy", "--data-dir", "jobs")
+    assert "is not empty" in machine.run(*restore, code=1)
+    machine.run(*restore[:-1], "new")
+    subprocess.run("rm -r jobs/*", shell=True, cwd=machine.folder, check=True)  # This leaves the hidden folder.
+    assert f"`wheelsched cluster release --data-dir {machine.data_dir}`" in machine.run(*restore)
+    machine.wait_for(machine.start_worker(), "console:")
+    assert "not on hold" not in machine.run("-m", "wheelsched", "cluster", "release", "--data-dir", "jobs")
+    with machine.client() as client:
+        assert client.jobs.get(client.jobs.get(held.job_id).result).queue == "later"
+        assert echo(client, "restored") == "restored"
+
+
 @pytest.mark.parametrize("cause", ["max_jobs", pytest.param("reload", marks=pytest.mark.soak)])
 def test_the_node_outlasts_a_restart_of_its_worker_and_still_stops_with_it(machine, cause):
     worker = machine.start_worker("--reload") if cause == "reload" else machine.start_worker(MAX_JOBS="1")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from wheelsched.services.backup import BackupManifest
 
 _POLL_S: Final = 0.2
+_RELEASE: Final = "wheelsched cluster release"
 
 
 @click.command()
@@ -185,9 +187,8 @@ def verify(output: Output, path: str, timeline: str | None, blobs_url: str | Non
 
 @click.command()
 @click.argument("path", type=click.Path(file_okay=False))
-@click.option(
-    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The new cluster's configuration."
-)
+@click.option("-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="The new cluster's configuration.")
+@click.option("--data-dir", type=click.Path(file_okay=False), help="Instead of --config, the directory for a worker's own node.")
 @click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
 @click.option(
     "--hold/--no-hold", default=True, help="Run no jobs until `wheelsched cluster release`, which is the default. All nodes must agree."
@@ -202,7 +203,8 @@ def verify(output: Output, path: str, timeline: str | None, blobs_url: str | Non
 def restore(
     output: Output,
     path: str,
-    file: Path,
+    file: Path | None,
+    data_dir: str | None,
     node_id: str | None,
     hold: bool,
     at: str | None,
@@ -221,17 +223,27 @@ def restore(
     Example:
       wheelsched restore /var/backups/wheelsched/2026-11-05 -c conf/cluster.yaml --node n1
       wheelsched restore s3://my-bucket/wheelsched/backups --at 2026-11-05T09:00:00Z -c conf/cluster.yaml --node n1
+      wheelsched restore /var/backups/wheelsched/2026-11-05 --data-dir /data/jobs
     """
     if at is not None and latest_per_group:
         raise click.UsageError("give either --at or --latest-per-group")
-    settings = load_settings(file, overrides=_overrides(node_id))
+    if file is not None and data_dir is None:
+        settings, release = load_settings(file, overrides=_overrides(node_id)), _RELEASE
+    elif data_dir and file is None and node_id is None:
+        from wheelsched.cli.own_node import load_own_settings
+
+        data_dir = str(Path(data_dir).expanduser().absolute())
+        settings = load_own_settings(data_dir, more_defaults={}, more_fixed={})
+        release = f"{_RELEASE} --data-dir {shlex.quote(data_dir)}"
+    else:
+        raise click.UsageError("give either --config, or --data-dir without --node for a worker's own node")
     nodes = _nodes(settings, node_id)
     if settings.store.kind != "rocksdb":
         raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
     if at is None and timeline is None and not is_continuous(path):
         folder = _folder_of(output, path)
         check = partial(_check_one_off, folder, settings, without_blobs=without_blobs, skip_missing_blobs=skip_missing_blobs)
-        return _restore(output, folder, settings, nodes, hold=hold, prepare=check, source=path)
+        return _restore(output, folder, settings, nodes, hold=hold, release=release, prepare=check, source=path)
     folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
     prepare = partial(
         rebuild,
@@ -244,7 +256,7 @@ def restore(
         skip_missing_blobs=skip_missing_blobs,
         without_later_jobs=without_later_jobs,
     )
-    return _restore(output, folder, settings, nodes, hold=hold, prepare=prepare)
+    return _restore(output, folder, settings, nodes, hold=hold, release=release, prepare=prepare)
 
 
 def _overrides(node_id: str | None) -> dict[str, Value]:
@@ -299,10 +311,14 @@ def _restore(
     nodes: Sequence[str],
     *,
     hold: bool,
+    release: str,
     prepare: Callable[[Sequence[Settings], Progress | None], RestoreSource],
     source: str = "",
 ) -> int:
-    """Restore the group files in `path`, which came from `source`. `prepare` checks them or, for a continuous backup, writes them."""
+    """Restore the group files in `path`, which came from `source`. `prepare` checks them or, for a continuous backup, writes them.
+
+    `release` is the command that ends the hold.
+    """
     from wheelsched.services.backup import BackupUnusable, check_target_groups
     from wheelsched.services.backup.restore_data_dirs import check_targets, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
@@ -347,7 +363,7 @@ def _restore(
     if report is None:
         output.say("a one-off backup cannot tell what happened after it: finished jobs run again, and revoked tokens must be revoked again")
     if hold:
-        output.say("no jobs will run until `wheelsched cluster release`")
+        output.say(f"no jobs will run until `{release}`")
     return OK
 
 

@@ -1,6 +1,6 @@
 """`python -m wheelsched.cli.own_node DATA_DIR WORKER_PID LOG_LEVEL LOG_FORMAT`: the node that `worker/own_node.py` starts for a worker.
 
-It is an ordinary single node with small caches. It also listens on the directory's socket, and stops when its worker has gone.
+It is an ordinary single node with small caches. It also listens on the directory's socket, and stops only with its worker.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 
 from wheelsched.cli.errors import USAGE, CommandFailed, run_and_report
 from wheelsched.cli.output import Output
-from wheelsched.core.data_dirs import CONSOLE_URL_FILE, EXIT_NOT_NEEDED, LOCK_FILE, NODE_STOP_S, TOKEN_FILE, socket_path
+from wheelsched.core.data_dirs import CONSOLE_URL_FILE, EXIT_NOT_NEEDED, LOCK_FILE, NODE_STOP_S, NODE_STOP_SIGNAL, TOKEN_FILE, socket_path
 from wheelsched.core.platforms import lock_nowait
 from wheelsched.core.private_files import private_umask
 from wheelsched.core.settings import Settings
@@ -33,45 +33,51 @@ _LOCK_TRIES: Final = 5
 
 def main(data_dir: str, worker_pid: str, log_level: str, log_format: str) -> int:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: None)  # Child processes would inherit `SIG_IGN`.
     threading.Thread(target=_follow_worker, args=(int(worker_pid),), name="worker", daemon=True).start()
     directory = Path(data_dir)
     if not _take_lock(directory / LOCK_FILE):
         return EXIT_NOT_NEEDED
     from wheelsched.cli.processes.preflight import check_no_data_left_out
-    from wheelsched.cli.serve import DEV_GROUP_COUNT, WorkerHooks, run_node
+    from wheelsched.cli.serve import WorkerHooks, run_node
 
-    if "{id}" in data_dir:
-        raise CommandFailed(f"the data directory {data_dir} has {{id}} in its path; choose another", exit_code=USAGE)
     _create_token(directory / TOKEN_FILE)
-    defaults: dict[str, Value] = {
-        "cluster.group_count": DEV_GROUP_COUNT,
-        "http.connections_max": 2_000,
-        "http.port": _choose_port(directory / CONSOLE_URL_FILE),
-        "logging.level": log_level,
-        "logging.format": log_format,
-        "scheduler.canary_interval_s": 0,
-        "store.block_cache_mib": SMALLEST_SIZES.block_cache_mib,
-        "store.write_buffer_mib": SMALLEST_SIZES.write_buffer_mib,
-    }
-    fixed: dict[str, Value] = {
-        "auth.mode": "token",
-        "auth.admin_token_file": str(directory / TOKEN_FILE),
-        "cluster.processes": 1,
-        "node.data_dir": data_dir,
-        "store.kind": "rocksdb",
-    }
-    load = partial(load_settings, overrides=fixed, defaults=lambda _: defaults)
+    port = _choose_port(directory / CONSOLE_URL_FILE)
+    load = partial(
+        load_own_settings,
+        data_dir,
+        more_defaults={"http.port": port, "logging.level": log_level, "logging.format": log_format},
+        more_fixed={"auth.mode": "token", "auth.admin_token_file": str(directory / TOKEN_FILE)},
+    )
     settings = load()
     check_no_data_left_out(settings)
     hooks = WorkerHooks(caches=SMALLEST_SIZES, open_socket=partial(_open_socket, directory, settings))
     return run_node(settings, load, Output(as_json=False), for_worker=hooks)
 
 
+def load_own_settings(data_dir: str, *, more_defaults: dict[str, Value], more_fixed: dict[str, Value]) -> Settings:
+    """Return the settings of a worker's node in `data_dir`. The environment overrides the defaults."""
+    from wheelsched.cli.serve import DEV_GROUP_COUNT
+
+    if "{id}" in data_dir:
+        raise CommandFailed(f"the data directory {data_dir} has {{id}} in its path; choose another", exit_code=USAGE)
+    defaults: dict[str, Value] = {
+        "cluster.group_count": DEV_GROUP_COUNT,
+        "http.connections_max": 2_000,
+        "scheduler.canary_interval_s": 0,
+        "store.block_cache_mib": SMALLEST_SIZES.block_cache_mib,
+        "store.write_buffer_mib": SMALLEST_SIZES.write_buffer_mib,
+    }
+    fixed: dict[str, Value] = {"cluster.processes": 1, "node.data_dir": data_dir, "store.kind": "rocksdb"}
+    return load_settings(overrides=fixed | more_fixed, defaults=lambda _: defaults | more_defaults)
+
+
 def _follow_worker(pid: int) -> None:
     """Stop this process when the worker has gone. A pipe would stay open in a handler's fork, and close at the worker's `exec`."""
     while os.getppid() == pid:
         time.sleep(_POLL_S)
-    os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), signal.Signals[NODE_STOP_SIGNAL])
     time.sleep(NODE_STOP_S)
     os._exit(1)
 

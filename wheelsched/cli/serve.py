@@ -15,7 +15,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +33,7 @@ from wheelsched.cli.output import Output
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.cli.unset_clock import wait_until_set
+from wheelsched.core.data_dirs import NODE_STOP_SIGNAL
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.platforms import call_on_signal
@@ -250,7 +251,10 @@ async def _serve(
     for_worker: WorkerHooks | None,
 ) -> int:
     stop, reload = _StopSignal(), ConfigReloadHandler(settings, load)
-    stop.listen()
+    if for_worker is None:
+        stop.listen()
+    else:
+        stop.listen([signal.Signals[NODE_STOP_SIGNAL]])
     reload.listen()
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
     from wheelsched.api import ExecutorProcessPool
@@ -422,9 +426,9 @@ class _StopSignal:
         self._wanted = asyncio.Event()
         self.signal_name = ""
 
-    def listen(self) -> None:
+    def listen(self, numbers: Sequence[signal.Signals] = (signal.SIGTERM, signal.SIGINT)) -> None:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in numbers:
             call_on_signal(loop, number.name, partial(self._on_signal, number))
 
     async def wait_or(self, running: asyncio.Task[Any]) -> bool:

@@ -25,6 +25,8 @@ CONSOLE_URL_FILE: Final = f"{PRIVATE_FOLDER}/url"
 LOCK_FILE: Final = f"{PRIVATE_FOLDER}/lock"  # The node locks it, and writes its pid there.
 # The exit code of a node that has found the lock taken.
 EXIT_NOT_NEEDED: Final = 3
+# The signal with which a worker stops its node. A service manager may send SIGTERM to both, while running jobs still need the node.
+NODE_STOP_SIGNAL: Final = "SIGUSR1"
 # How long a node may take to stop before it is killed. It gives callbacks in flight 30 s.
 NODE_STOP_S: Final = 60.0
 

@@ -27,6 +27,7 @@ from wheelsched.core.data_dirs import (
     EXIT_NOT_NEEDED,
     LOCK_FILE,
     NODE_STOP_S,
+    NODE_STOP_SIGNAL,
     PRIVATE_FOLDER,
     TOKEN_FILE,
     data_dir_of,
@@ -131,7 +132,7 @@ class _NodeSupervisor:
         self._stopping.set()
         if self._thread.is_alive():
             self._thread.join()
-        for number in (signal.SIGTERM, system.KILL_SIGNAL):
+        for number in (signal.Signals[NODE_STOP_SIGNAL], system.KILL_SIGNAL):
             self._take_exit_code()
             if self._pid is not None:
                 os.kill(self._pid, number)

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.replication.snapshots import state_ranges
+from wheelsched.core.data_dirs import PRIVATE_FOLDER
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.platforms import sync_directory
 from wheelsched.core.settings import Settings, raft_id_of
@@ -54,7 +55,7 @@ _MARK_NAME: Final = "restored-from"
 # This one says what the staging directory is being filled with. It is hidden, because a new database needs an empty directory.
 _PLAN_NAME: Final = ".plan"
 _EXTRA_NAMES: Final = (BLOBS_NAME, LATER_JOBS_NAME)
-_MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
+_MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, PRIVATE_FOLDER, "lost+found"))
 
 # Writes the rows of some data groups into a store, and yields each group with its state as soon as it is complete.
 ReplayGroups = Callable[[Store, Sequence[int]], Iterator[tuple[int, GroupState]]]
