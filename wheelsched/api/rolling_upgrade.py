@@ -1,7 +1,7 @@
 """Responds with 503 to a request that needs a newer data format than the cluster uses, as during a rolling upgrade.
 
 The formats come from `since` on routes and on request fields (`core/schemas/declarations.py`), except for the nested fields of a
-retry policy.
+retry policy and for long timeouts.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from wheelsched.api.codec.job_spec import LONG_TIMEOUTS_SINCE, require_timeout
 from wheelsched.api.context.request import Request
 from wheelsched.api.routes import Route
 from wheelsched.core.errors import InvalidRequest
@@ -19,23 +20,22 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.node import Node
 
 
-class _RetryPlaces(msgspec.Struct):
-    """The places where a forwarded request can have a retry policy. A new job is checked when it is parsed."""
+class _OptionPlaces(msgspec.Struct):
+    """The places where a forwarded request can have a retry policy or a timeout. A new job is checked when it is parsed."""
 
     retry: dict[str, Any] | None = None
-    job_template: _RetryPlaces | None = None
-    tasks: dict[str, _RetryPlaces] | None = None
+    timeout_s: Any = None
+    target: _OptionPlaces | None = None
+    job_template: _OptionPlaces | None = None
+    tasks: dict[str, _OptionPlaces | None] | None = None
 
-    def has_curve(self) -> bool:
+    def require(self, node: Node) -> None:
         if self.retry and any(self.retry.get(name) is not None for name in CURVE_FIELDS):
-            return True
-        return any(place.has_curve() for place in (self.job_template, *(self.tasks or {}).values()) if place is not None)
-
-
-def _has_retry_curve(body: bytes) -> bool:
-    with suppress(ValueError, RecursionError):  # the handler reports it
-        return msgspec.json.decode(body, type=_RetryPlaces).has_curve()
-    return False
+            node.upgrade.require(CURVES_SINCE, CURVE_FEATURE)
+        require_timeout(node, self.timeout_s)
+        for place in (self.target, self.job_template, *(self.tasks or {}).values()):
+            if place is not None:
+                place.require(node)
 
 
 def require_formats(node: Node, route: Route, request: Request) -> None:
@@ -45,8 +45,9 @@ def require_formats(node: Node, route: Route, request: Request) -> None:
     only one that knows the feature.
     """
     node.upgrade.require(route.since, f"{route.method} {route.path}")
-    if node.upgrade.format < CURVES_SINCE and route.body is not None and _has_retry_curve(request.body):
-        node.upgrade.require(CURVES_SINCE, CURVE_FEATURE)
+    if node.upgrade.format < max(CURVES_SINCE, LONG_TIMEOUTS_SINCE) and route.body is not None:
+        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):  # the handler reports it
+            msgspec.json.decode(request.body, type=_OptionPlaces).require(node)
     if route.body is None or not (pending := [field for field in route.gated_fields if field.since > node.upgrade.format]):
         return
     with suppress(InvalidRequest):  # the handler reports it

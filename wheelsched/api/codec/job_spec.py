@@ -38,6 +38,7 @@ PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 DELAY_MS_MAX: Final = limits.DELAY_S_MAX * 1000
 # Parses a flow task in the given queue as if it were a job, and returns its priority, payload and encoded spec.
 ReadContent = Callable[[flow_schemas.FlowTask, str, list[Fault]], tuple[int, bytes, bytes]]
+LONG_TIMEOUTS_SINCE: Final = 8
 _TASK_ONLY_FIELDS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
@@ -213,6 +214,12 @@ def with_max_backoff(fields: dict[str, Any], base: JobSpec) -> dict[str, Any]:
     return {"max_backoff_ms": initial_ms, **fields} if initial_ms > base.max_backoff_ms else fields
 
 
+def require_timeout(node: Node, timeout_s: object) -> None:
+    """Raise `Unavailable` if a timeout is valid, but longer than the cluster's format allows."""
+    if isinstance(timeout_s, int | float) and limits.TIMEOUT_S_MAX_IN_FORMAT_7 < timeout_s <= limits.TIMEOUT_S_MAX:
+        node.upgrade.require(LONG_TIMEOUTS_SINCE, "a timeout above seven days")
+
+
 def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Return the `JobSpec` fields that a request body sets, except for the timing window and a retry curve."""
     retry = given(model.retry, Retry())
@@ -231,6 +238,8 @@ def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: li
     timeout_s, target = model.timeout_s, None
     if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
+    if timeout_s is not UNSET:
+        require_timeout(node, timeout_s)
     fields = {
         "max_attempts": max_attempts,
         "retry_for_ms": ms_of(retry.for_s, None),
