@@ -107,6 +107,13 @@ def test_advice_names_only_what_a_crontab_accepts(tmp_path, times):
         assert parsed(tmp_path, f"{suggested} /bin/job".encode()).entries, suggested
 
 
+def test_a_bad_line_is_reported_before_a_node_of_its_own_is_started(call, tmp_path):
+    (path := tmp_path / "shop.cron").write_text("@yearly echo good\n61 * * * * echo bad\n")
+    code, printed, _ = call("crontab", "shop", str(path), "--zone", "UTC", "--data-dir", str(tmp_path / "jobs"))
+    assert code == 1 and "problem: line 2" in printed
+    assert not (tmp_path / "jobs").exists()
+
+
 def test_a_bad_line_is_named_and_nothing_runs(call, tmp_path, monkeypatch):
     monkeypatch.setenv("TZ", ":Asia/Tokyo")
     (path := tmp_path / "crontab").write_text(TEXT + "61 * * * * late\n")

@@ -21,6 +21,7 @@ from wheelsched.cli.worker import worker_options
 from wheelsched.client.transport import urls_of
 from wheelsched.commands.exec_app import exec_app
 from wheelsched.commands.reload_signals import ReloadRequest, catching_reload_signals
+from wheelsched.core.data_dirs import data_dir_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN
 from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.urls import DEFAULT_URL
@@ -124,8 +125,12 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
         first = file.parse(file.read())
         output.say(f"reading {path} in the time zone {file.zone}")
         worker = WorkerOptions.of(options)
-        stack.enter_context(own_node_for(worker, urls_of(worker.url)))  # The table shows which lines are paused.
-        print_plan(output, asyncio.run(plan_with_pauses(file, first, worker)))
+        urls = urls_of(worker.url)
+        if first.has_bad_lines and data_dir_of(urls) is not None:
+            print_plan(output, first.plan)  # No node is started for a file that will not run.
+        else:
+            stack.enter_context(own_node_for(worker, urls))  # The table shows which lines are paused.
+            print_plan(output, asyncio.run(plan_with_pauses(file, first, worker)))
         problems = [str(problem) for problem in first.plan.problems]
         output.result({"queues": [queue], "zone": file.zone, "schedules": list(first.entries), "problems": problems})
         if first.has_bad_lines:
