@@ -51,7 +51,7 @@ test("a partial batch runs after the longest wait, and jobs that were handed out
 });
 
 test("outcomes that cannot be matched with jobs are neither a success nor repeated", async (t) => {
-  for (const returned of [[], new Map(), new Error("one"), { job: new Error("one") }]) {
+  for (const returned of [[], new Map(), new Error("one"), { job: new Error("one") }, [FatalError, 1], [Error, 1], RetryError]) {
     const handler = t.mock.fn(() => returned);
     const outcomes = await (await work(t, jobsOf(1, 2), waiting(2, handler))).outcomes();
     assert.deepEqual(kinds(outcomes), ["fatal_failure", "fatal_failure"]);

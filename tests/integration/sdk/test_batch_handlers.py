@@ -1,6 +1,7 @@
 """Handlers that take a batch, in a real worker and in the testing helpers. The node's clock stands still."""
 
 import asyncio
+import concurrent.futures
 import threading
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -309,12 +310,24 @@ async def test_a_batch_handler_runs_without_a_node(is_async):
 
 
 @pytest.mark.parametrize(
-    "returned", [[], [None] * 3, {"job": KeyError()}, iter([1, 2]), KeyError(), [Fatal, None]], ids=lambda value: type(value).__name__
+    "returned",
+    [[], [None] * 3, {"job": KeyError()}, iter([1, 2]), KeyError(), [Fatal, None], Fatal],
+    ids=lambda value: type(value).__name__,
 )
 async def test_outcomes_that_cannot_be_matched_with_jobs_are_neither_a_success_nor_repeated(returned):
     calls = []
     ends = await perform_batch(register(new_app(), True, lambda jobs: calls.append(len(jobs)) or returned, max_size=2), [1, 2])
     assert calls == [2] and [(end.outcome, end.error["type"]) for end in ends] == [("fatal_failure", "ResultRefused")] * 2
+
+
+@pytest.mark.parametrize("ignores", [False, True])
+@pytest.mark.parametrize("kind", ["asyncio", "threads", "one"])
+async def test_futures_are_not_taken_for_successes(kind, ignores):
+    future = asyncio.get_running_loop().create_future() if kind == "asyncio" else concurrent.futures.Future()
+    returned = future if kind == "one" else [future, future]
+    ends = await perform_batch(register(new_app(), True, lambda jobs: returned, max_size=2, ignore_result=ignores), [1, 2])
+    assert [end.outcome for end in ends] == ["fatal_failure"] * 2
+    assert all("a future" in end.error["message"] for end in ends)
 
 
 @pytest.mark.parametrize(("returned", "ignores"), [("INSERT 0 2", False), (2, False), ([1, 2], True)])

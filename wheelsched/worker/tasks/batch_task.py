@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -16,6 +18,7 @@ from wheelsched.worker.outcomes import Fatal
 from wheelsched.worker.tasks.task import Kind, Task
 
 _REMEDY: Final = "return None, or a list with a result or an exception for each job"
+_FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +87,14 @@ class BatchTask(Task[Any]):
 
     def _checked(self, returned: Any, count: int) -> list[Any]:
         """Return the outcomes that the handler's return value stands for."""
+        items = returned if isinstance(returned, list | tuple) else (returned,)
+        if any(map(_is_error_class, items)):
+            return _refused("the class of an exception instead of an instance", count)
+        if any(isinstance(item, _FUTURES) for item in items):
+            return _refused("a future instead of waiting for its outcome", count)
         if isinstance(returned, list | tuple):
             if len(returned) != count:
                 return _refused(f"{len(returned)} outcomes for {count} jobs", count)
-            if any(map(_is_error_class, returned)):
-                return _refused("the class of an exception instead of an instance", count)
             return [_without_result(outcome) for outcome in returned] if self.ignore_result else list(returned)
         if isinstance(returned, Iterable | AsyncIterable | BaseException) and not isinstance(returned, str | bytes):
             return _refused(f"a value of type {type(returned).__name__}", count)

@@ -85,6 +85,7 @@ export async function callAlone({ handler }: BatchDefinition, job: BatchJob): Pr
 
 /** Returns the outcomes that a handler's return value stands for. */
 export async function outcomesOf(returned: unknown, count: number): Promise<PromiseSettledResult<unknown>[]> {
+  if ([returned].flat().some(isErrorClass)) return refused("the class of an error instead of an instance", count);
   if (!Array.isArray(returned)) {
     if (mayHoldOutcomes(returned)) return refused(`a value of type ${Object.prototype.toString.call(returned).slice(8, -1)}`, count);
     return Array(count).fill({ status: "fulfilled", value: undefined });
@@ -96,6 +97,10 @@ export async function outcomesOf(returned: unknown, count: number): Promise<Prom
     const own = outcome.status === "fulfilled" && isSettled(outcome.value) ? outcome.value : outcome;
     return own.status === "fulfilled" && isError(own.value) ? { status: "rejected", reason: own.value } : own;
   });
+}
+
+function isErrorClass(value: unknown): boolean {
+  return typeof value === "function" && (value === Error || value.prototype instanceof Error);
 }
 
 function mayHoldOutcomes(returned: unknown): boolean {
