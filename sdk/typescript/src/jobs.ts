@@ -16,6 +16,7 @@ import { withNameLabels } from "./job-names.js";
 import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
 import { parse } from "./json.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
+import { checkOptionNames } from "./known-options.js";
 import { lacksResultBlob, withResult } from "./large-results.js";
 import { performance } from "./real-time.js";
 import { SiblingReads } from "./sibling-reads.js";
@@ -267,6 +268,7 @@ export class Jobs<Payloads = AnyPayloads> {
    * With `ifVersion`, throws `VersionMismatchError` unless the job still has that version.
    */
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
+    checkOptionNames("jobs.update", options, { ifVersion: true });
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
     return this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
   }

@@ -9,6 +9,7 @@ import type * as api from "./generated/models.js";
 import { withNameLabels } from "./job-names.js";
 import type { Job, JobTemplate } from "./job-types.js";
 import type { PageOptions } from "./jobs.js";
+import { checkOptionNames } from "./known-options.js";
 import { mergeTemplate, withoutUndefined } from "./schedule-changes.js";
 import { atVersion, segment, type Transport } from "./transport.js";
 
@@ -31,12 +32,14 @@ export class Schedules {
 
   /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
   async put(name: string, definition: ScheduleDefinition, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    checkOptionNames("schedules.put", options, { ifVersion: true });
     const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), withRunName(definition)));
     return this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
   /** Changes the given fields. Omitted ones are kept, also within `jobTemplate`, its `retry` and `missedRuns`. `null` restores a default. */
   async update(name: string, changes: ScheduleChanges, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    checkOptionNames("schedules.update", options, { ifVersion: true });
     if (!changes.jobTemplate && !changes.missedRuns) return this.#patch(name, changes, options.ifVersion);
     for (let tries = 1; ; tries++) {
       // The payloads that are kept must be sent back as they are stored, so the codec does not decode this response.

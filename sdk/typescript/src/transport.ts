@@ -297,6 +297,8 @@ export function checkRange(name: string, value: number, min: number, max: number
 
 function queryString(query?: object): string {
   if (query === undefined) return "";
+  // `jobs.cancel(id, true)` would otherwise lose its condition.
+  if (typeof query !== "object") throw new TypeError(`the options must be an object, not a ${typeof query}`);
   checkFields(query, "");
   const pairs = Object.entries(query).flatMap(([name, values]) =>
     [values ?? []].flat().map((value) => `${snakeCase(name)}=${encodeURIComponent(timeOf(value) ?? value)}`),

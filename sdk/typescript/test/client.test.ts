@@ -292,3 +292,15 @@ test("a queue's rewrites keep the names of their headers", async (t) => {
   assert.deepEqual(node.requests[0]?.body, { callback_rewrites: [{ ...urls, secret_headers: { "X-Key": "api" } }] });
   assert.deepEqual(queue.settings.callbackRewrites, callbackRewrites);
 });
+
+test("a condition that is passed in the wrong way is rejected, instead of dropped", async (t) => {
+  const node = await fakeNode(t, () => ({ body: {} }));
+  const { jobs, schedules } = clientOf(t, node.url);
+  await assert.rejects(jobs.cancel("job_1", true as never), /options must be an object/);
+  for (const options of [3, { version: 3 }] as never[]) {
+    await assert.rejects(jobs.update("job_1", { priority: "bulk" }, options), /its options are ifVersion/);
+    await assert.rejects(schedules.put("s", { everyS: 5, jobTemplate: { queue: "q" } }, options), /its options are ifVersion/);
+    await assert.rejects(schedules.update("s", { everyS: 5 }, options), /its options are ifVersion/);
+  }
+  assert.deepEqual(node.requests, []);
+});
