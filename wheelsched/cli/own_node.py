@@ -1,4 +1,4 @@
-"""`python -m wheelsched.cli.own_node DATA_DIR WORKER_PID LOG_LEVEL LOG_FORMAT`: the node that `worker/own_node.py` starts for a worker.
+"""The node that `worker/own_node.py` starts for a worker, with the arguments DATA_DIR WORKER_PID LOG_LEVEL LOG_FORMAT.
 
 It is an ordinary single node with small caches. It also listens on the directory's socket, and stops only with its worker.
 """

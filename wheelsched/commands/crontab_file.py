@@ -124,8 +124,7 @@ class CrontabFile:
                     usable.append(_as_stored(planned))
         notes = tuple(replace(note, remedy=reworded(note.remedy)) for note in plan.notes if note.remedy != SET_ON_WORKER)
         plan = replace(plan, schedules=tuple(usable), problems=tuple(problems), notes=notes)
-        # `@reboot` is no mistake, and the other lines do not depend on it.
-        has_bad_lines = any(not lines[problem.place].startswith("@reboot") for problem in problems)
+        has_bad_lines = plan.has_bad_lines or bool(without_account)
         return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], has_bad_lines, without_account)
 
     def _schedule(self, planned: ScheduleToImport) -> NewSchedule:

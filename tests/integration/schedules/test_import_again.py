@@ -128,30 +128,27 @@ async def test_only_watching_stops_nothing_that_runs(node: DirectNode, apply: Ap
     assert await times(node) == ["0 18 * * *", "0 8 * * *"] and await times(node, shadow=True) == ["1 1 * * *"]
 
 
-@pytest.mark.parametrize("typo", ["10 24 * * * /bin/b", "10 23 * * * * /bin/b", "@reboot /bin/b"])
-async def test_prune_keeps_the_schedule_of_an_entry_with_a_problem(node: DirectNode, apply: Apply, typo: str) -> None:
+async def test_prune_keeps_the_schedule_of_an_entry_with_a_problem(node: DirectNode, apply: Apply) -> None:
     await apply("1 1 * * * /bin/a\n10 23 * * * /bin/b\n3 3 * * * /bin/c\n")
-    assert "kept unchanged, because the entry in the source has a problem" in await apply(
-        f"1 1 * * * /bin/a\n{typo}\n", "--prune", exit_code=1
-    )
+    out = await apply("1 1 * * * /bin/a\n@reboot /bin/b\n", "--prune", exit_code=1)
+    assert "kept unchanged, because the entry in the source has a problem" in out
     assert await times(node) == ["1 1 * * *", "10 23 * * *"]
 
 
-@pytest.mark.parametrize("typo", ["10 23 * * backup --all", "@dialy backup --all", "10 23 * * *backup --all"])
-async def test_nothing_is_pruned_while_a_problem_has_no_name(node: DirectNode, apply: Apply, typo: str) -> None:
-    await apply("1 1 * * * /bin/a\n10 23 * * * backup --all\n3 3 * * * /bin/c\n")
-    assert "the problem at line 2 could concern any schedule" in await apply(f"1 1 * * * /bin/a\n{typo}\n", "--prune", exit_code=1)
-    assert len(await times(node)) == 3
+async def test_nothing_is_pruned_while_a_problem_has_no_name(node: DirectNode, call_import: Call, tmp_path: Path) -> None:
+    async def apply_cronjobs(*names: str) -> tuple[int, str]:
+        (tmp_path / "jobs.yaml").write_text("---\n".join(CRONJOB.replace("name: backup", f"name: {name}") for name in names))
+        arguments = ("k8s-cronjob", tmp_path / "jobs.yaml", "--zone", "UTC", "--apply", "--prune", "--url", node.url)
+        return (await asyncio.to_thread(call_import, *arguments))[:2]
+
+    code, out = await apply_cronjobs("a", "b", "c")
+    assert code == 0, out
+    code, out = await apply_cronjobs("a", "null")
+    assert code == 1 and "could concern any schedule" in out and len(await times(node)) == 3
 
 
-@pytest.mark.parametrize("typo", ["0 25 * * * /bin/report\n", "0 18 * * /bin/report\n"])
-async def test_a_repeated_command_with_a_problem_is_not_taken_for_a_double(node: DirectNode, apply: Apply, typo: str) -> None:
+@pytest.mark.parametrize("typo", ["0 25 * * * /bin/report\n", "0 8 * * /bin/report\n", "@dialy /bin/report\n"])
+async def test_a_crontab_with_a_bad_line_changes_nothing(node: DirectNode, apply: Apply, typo: str) -> None:
     await apply(EIGHT + SIX)
-    await apply(EIGHT + typo, exit_code=1)
+    await apply(typo + SIX + "1 1 * * * /bin/a\n", "--prune", exit_code=1)
     assert await times(node) == ["0 18 * * *", "0 8 * * *"]
-
-
-async def test_an_unreadable_line_does_not_double_the_one_that_takes_its_name(node: DirectNode, apply: Apply) -> None:
-    await apply(EIGHT + SIX)
-    await apply("0 8 * * /bin/report\n" + SIX, exit_code=1)
-    assert await times(node) == ["0 18 * * *"]

@@ -95,6 +95,14 @@ def test_strict_exits_with_1_and_creates_nothing(call_import: Call, schedules: S
     assert call_import("crontab", crontab, "--strict", "--apply")[0] == 0 and schedules.specs
 
 
+def test_nothing_is_stored_from_a_crontab_with_a_bad_line(call_import: Call, schedules: Schedules, crontab: Path) -> None:
+    crontab.write_text("CRON_TZ=UTC\nexport DIR=/srv/shop\n1 2 * * * clean $DIR/cache\n")
+    code, out, _ = call_import("crontab", crontab, "--apply")
+    assert code == 1 and not schedules.specs and "nothing was created, because the other lines may depend on a bad one" in out
+    crontab.write_text(CRONTAB)
+    assert call_import("crontab", crontab, "--apply")[0] == 1 and len(schedules.specs) == 2
+
+
 def test_apply_puts_each_schedule_and_twice_the_same(call_import: Call, node: ScriptedNode, schedules: Schedules, crontab: Path) -> None:
     crontab.write_text(CRONTAB.replace("@reboot", "#"))
     planned = json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]

@@ -241,7 +241,9 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
     print_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)
     failed = bool(plan.problems)
-    if failed and wanted.strict and wanted.apply:
+    if plan.has_bad_lines:
+        session.output.say("nothing was created, because the other lines may depend on a bad one; correct or remove it")
+    elif failed and wanted.strict and wanted.apply:
         session.output.say("nothing was created because of --strict")
     elif wanted.apply:
         mode = ApplyMode(

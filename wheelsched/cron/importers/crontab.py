@@ -8,7 +8,7 @@ are already the same as cron's. Variables may be secrets, so only their names en
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from pathlib import PurePath
 from typing import Any, Final
@@ -99,7 +99,10 @@ def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = N
         else:
             with collector.entry(place):
                 _add_entry(collector, reading, place, line)
-    return collector.plan()
+    plan = collector.plan()
+    # `@reboot` is no mistake, and the other lines do not depend on it.
+    reboots = {f"line {number}" for number, line in enumerate(lines, 1) if line.startswith("@reboot")}
+    return replace(plan, has_bad_lines=any(problem.place not in reboots for problem in plan.problems))
 
 
 def _is_entry(line: str) -> bool:

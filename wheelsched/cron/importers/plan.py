@@ -164,6 +164,7 @@ class ImportPlan:
     `mark` identifies the imported file, or is None if that is unknown. Every schedule has it as its `import` label (`MARK`), so that a
     later import can tell which ones were removed.
     `skipped` counts the entries left out with a note.
+    `has_bad_lines` means that the source is a crontab that must not run at all, because any line may depend on one that has a problem.
     """
 
     source: str
@@ -172,6 +173,7 @@ class ImportPlan:
     notes: tuple[ImportProblem, ...] = ()
     mark: str | None = None
     skipped: int = 0
+    has_bad_lines: bool = False
 
     @property
     def unidentified(self) -> tuple[ImportProblem, ...]:
