@@ -48,6 +48,7 @@ class Overview(Struct, frozen=True, kw_only=True):
         jobs: How many jobs are `scheduled`, `ready` (QUEUED), `running`, `retrying` and `dead`.
         finished: How many `succeeded`, `cancelled` and `skipped` jobs are still kept. It is empty if the server is too old to say.
         trouble: The current problems.
+        counted_since: The latest start of a node. `history` and `lateness` may miss what happened before it.
         tenant_count: With `all_tenants`, the number of tenants.
         trouble_count: With `all_tenants`, the number of problems, of which `trouble` has up to 50.
         is_loading: Whether a node is still loading due jobs. Until then, `jobs` counts some of them as `scheduled`.
@@ -60,6 +61,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     trouble: tuple[Trouble, ...]
     history: History
     finished: Mapping[str, int] = {}
+    counted_since: datetime | None = None
     tenant_count: int | None = None
     trouble_count: int | None = None
     is_loading: bool = False

@@ -292,6 +292,8 @@ class Queue(_Record, frozen=True, kw_only=True):
         waiting_workers: How many claims are waiting for a job.
         empty_in_s: The estimated time until the backlog is drained.
         trouble: The codes of the queue's current problems.
+        late_for: With the problem `late`, whether the jobs wait for `workers` or for callback `targets`.
+        failing_target: The failing host for which the oldest waiting callback waits.
         warnings: The settings that have no effect, and why.
         is_loading: Whether a node is still loading the queue's due jobs. Until then, `depth` counts some of them as SCHEDULED.
     """
@@ -308,6 +310,8 @@ class Queue(_Record, frozen=True, kw_only=True):
     starts_per_s: float = 0.0
     empty_in_s: float | None = None
     trouble: tuple[str, ...] = ()
+    late_for: str | None = None
+    failing_target: str | None = None
     settings: QueueSettings = QueueSettings()
     warnings: tuple[str, ...] = ()
     is_loading: bool = False

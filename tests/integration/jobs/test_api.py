@@ -144,7 +144,7 @@ async def test_the_answer_to_a_create_is_what_a_read_gives(fields: dict[str, Any
         ({"retry": {"max_attempts": 101}}, "/retry/max_attempts", "above 100"),
         ({"retry": {"max_attempts": 1.5}}, "/retry/max_attempts", "integer"),
         ({"retry": {"max_attempts": True}}, "/retry/max_attempts", "integer"),
-        ({"retry": {"jitter": 1}}, "/retry/jitter", "unknown field"),
+        ({"retry": {"spread": 1}}, "/retry/spread", "unknown field"),
         ({"timeout_s": 0.05}, "/timeout_s", "below 0.1"),
         ({"timeout_s": 3_153_600_000.001}, "/timeout_s", "above 3153600000"),
         ({"labels": {str(n): "" for n in range(17)}}, "/labels", "17 entries, above 16"),

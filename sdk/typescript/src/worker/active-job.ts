@@ -1,17 +1,20 @@
 /** What a handler receives, and `byName`, which routes the jobs of one queue to several handlers. */
 
+import { sharedValue } from "../copies.js";
 import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { NAME_LABEL } from "../job-names.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import type { JobFilter } from "../jobs.js";
 import { stringify } from "../json.js";
-import { batching } from "./batch.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
 import { Refusals } from "./refusals.js";
 import { withHarmlessStop } from "./rejections.js";
+
+/** The largest batch that each handler may gather. */
+export const batchSizes = sharedValue("batchSizes", () => new WeakMap<object, number>());
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown>
@@ -158,6 +161,6 @@ export function byName<Payload = AnyPayloads[string]>(
     const message = `queue ${job.queue} has no handler ${wanted}; it has ${[...named.keys()].sort().join(", ")}`;
     throw refusals.refusal(job, message);
   };
-  batching.sizes.set(routing, Math.max(0, ...[...named.values(), unnamed].map((handler) => (handler && batching.sizes.get(handler)) ?? 0)));
+  batchSizes.set(routing, Math.max(0, ...[...named.values(), unnamed].map((handler) => (handler && batchSizes.get(handler)) ?? 0)));
   return routing;
 }

@@ -5,7 +5,7 @@ import { HANDLER_BATCH_JOBS_MAX, HANDLER_BATCH_WAIT_S_MAX } from "../generated/l
 import type { AnyPayloads } from "../job-types.js";
 import { checkOptionNames } from "../known-options.js";
 import { checkRange } from "../transport.js";
-import type { ActiveJob, Handler } from "./active-job.js";
+import { type ActiveJob, batchSizes, type Handler } from "./active-job.js";
 import { FatalError, isError } from "./outcomes.js";
 
 /** A job in a batch. Its handler may be called twice with it, so it can neither save steps nor acknowledge. */
@@ -40,12 +40,11 @@ export type Join = (definition: BatchDefinition, job: BatchJob) => Promise<unkno
 
 /**
  * How a batch handler finds its worker, even behind `byName` or another wrapper. Workers fill `joins`, by each attempt's signal, only in a
- * program that has called `batch`. `sizes` has the largest batch of each handler.
+ * program that has called `batch`.
  */
 export const batching = sharedValue("batching", () => ({
   isUsed: false,
   joins: new WeakMap<AbortSignal, Join>(),
-  sizes: new WeakMap<object, number>(),
 }));
 
 const REMEDY = "return nothing, or an array with a result or an Error for each job";
@@ -68,7 +67,7 @@ export function batch<Payload = AnyPayloads[string]>(handler: BatchHandler<Paylo
     return join ? join(definition, job) : callAlone(definition, job); // A test may call the handler without a worker.
   };
   batching.isUsed = true;
-  batching.sizes.set(joining, maxSize);
+  batchSizes.set(joining, maxSize);
   return joining;
 }
 
