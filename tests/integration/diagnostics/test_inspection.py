@@ -125,6 +125,22 @@ async def test_a_job_tells_at_each_step_of_its_life_what_it_waits_for(api: Calle
     assert await why(api, *await create(api, tasks={"a": {}})) == ["running"]
 
 
+async def test_editing_a_queued_job_does_not_restart_its_wait(api: Callers) -> None:
+    (job_id,) = await create(api, delay_s=10)
+    path = f"/v1/jobs/{job_id}"
+    await api.node.advance(s=600)
+    job = await api.ok("PATCH", path, {"priority": "critical"})
+    assert (await api.ok("GET", f"{path}/waiting"))["since"] == job["fire_at"] != job["updated_at"]
+
+    (claimed,) = await api.node.claim()
+    await api.node.complete(claimed, "fatal_failure")
+    await api.node.advance(s=600)
+    redriven = await api.ok("POST", f"{path}:redrive", {})
+    await api.node.advance(s=600)
+    await api.ok("PATCH", path, {"priority": "bulk"})
+    assert (await api.ok("GET", f"{path}/waiting"))["since"] == redriven["updated_at"]
+
+
 @pytest.mark.parametrize(
     ("method", "path", "body", "code"),
     [

@@ -286,7 +286,9 @@ def _is_buffered(state: JobState) -> bool:
 def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWaitExplanation:
     since_ms = state.updated_at_ms
     if status is Status.QUEUED:
-        since_ms = max(since_ms, due_at_ms(state))
+        # An edit updates a job that has not started, but does not restart its wait.
+        is_edited = state.change and state.status == Status.SCHEDULED and state.outcome != Outcome.RELEASED
+        since_ms = max(state.created_at_ms if is_edited else since_ms, due_at_ms(state))
     elif status is Status.RUNNING:
         since_ms = state.started_at_ms or since_ms
     elif status is Status.SCHEDULED and not state.attempt:
