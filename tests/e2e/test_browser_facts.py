@@ -1,6 +1,7 @@
 """The console's pages state only what they know, in a real browser."""
 
 import asyncio
+import re
 from contextlib import AsyncExitStack
 
 import pytest
@@ -62,6 +63,23 @@ async def test_a_failing_host_is_named_and_does_not_look_healthy(node, page):
     await user.follow("View callback targets →")
     await user.sees("gone.example.com:443 calls fail")
     await expect(page.get_by_role("row", name="gone.example.com").locator("time")).to_have_count(1)
+
+
+async def test_a_queue_behind_an_open_breaker_has_no_time_at_which_it_is_empty(page):
+    async with open_test_node(start=NINE_O_ONE, serve=True) as node:
+        await node.client.jobs.create_many([{"queue": "held", "target": {"type": "http", "url": "https://held.example.com/a"}}] * 30)
+        await answer_callbacks(node, CircuitBreakerCallOutcome.UNAVAILABLE, "connect: connection refused")
+        await node.advance(s=20)
+        queue = await (await page.request.get(f"{node.url}/v1/queues/held")).json()
+        assert queue["failing_target"] and queue["starts_per_s"] and queue["empty_in_s"] is None
+
+
+async def test_the_axis_of_a_chart_of_a_few_minutes_has_seconds(page):
+    async with open_test_node(start=NINE_O_ONE, serve=True) as node:
+        await node.client.jobs.create_many([{"queue": "mail"}])
+        await visit(page, node, "queues/mail", "Queue depth")
+        await expect(page.locator(".chart .x span")).to_have_text([re.compile(r"^\d\d:\d\d:\d\d$")] * 10)
+        await page.goto("about:blank")
 
 
 async def test_a_queue_links_to_its_workers_and_a_stopped_one_is_shown_so(node, page):

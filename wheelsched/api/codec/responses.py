@@ -366,6 +366,8 @@ def queue(view: QueueView, format_version: int) -> Queue:
     settings, load = view.settings, view.load
     trouble = [problem.code for problem in trouble_of(load, settings, view.now_ms)]
     late_for: Literal["workers", "targets"] = "workers" if load.has_late_tasks(settings, view.now_ms) else "targets"
+    # Behind an open circuit breaker, the starts are failed calls and probes.
+    is_draining = view.starts_per_s and not (settings.paused or load.is_loading or load.failing_host)
     return Queue(
         name=view.name,
         depth={status.name: dict(zip(PRIORITY_NAMES, view.depth.get(status, zeros), strict=True)) for status in _SHOWN_STATUSES},
@@ -377,7 +379,7 @@ def queue(view: QueueView, format_version: int) -> Queue:
         waiting_workers=load.waiting_workers,
         last_claim_at=format_instant(load.last_claim_at_ms) if load.last_claim_at_ms else None,
         starts_per_s=round(view.starts_per_s, 3),
-        empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not (settings.paused or load.is_loading) else None,
+        empty_in_s=round(load.ready / view.starts_per_s, 3) if is_draining else None,
         is_loading=load.is_loading or UNSET,
         trouble=trouble,
         late_for=late_for if "late" in trouble else UNSET,

@@ -5,6 +5,8 @@ import { clock, minute, number } from "./format.js";
 import { Card, html } from "./parts.js";
 
 const CHART_STEPS_MIN = 25;
+// On a shorter axis, a label without seconds would be far from the minute that it names.
+const AXIS_IN_MINUTES_S = 1200;
 
 export const instantOf = (history, step) => Date.parse(history.from) + step * history.step_s * 1000;
 
@@ -41,6 +43,7 @@ function Chart({ title, history, series }) {
   const last = series[0].values.length - 1;
   const peak = Math.max(0, ...series.flatMap(({ values }) => values));
   const top = roundUp(peak);
+  const label = last * history.step_s < AXIS_IN_MINUTES_S ? clock : minute;
   const point = ({ offsetX, currentTarget }) => setPointed(Math.round((offsetX / currentTarget.clientWidth) * last));
   const legend = html`
     ${pointed !== null && html`<small>${clock(instantOf(history, pointed))}</small>`}
@@ -54,7 +57,7 @@ function Chart({ title, history, series }) {
           <path class="grid" d="M0 0H${last}M0 50H${last}M0 100H${last}${pointed === null ? "" : `M${pointed} 0V100`}" />
           ${series.map(({ tone, values }) => html`<g class=${tone}><${Curve} values=${values} top=${top} /></g>`)}
         </svg>
-        <div class="x">${[0, 1, 2, 3, 4].map((quarter) => html`<span>${minute(instantOf(history, (last * quarter) / 4))}</span>`)}</div>
+        <div class="x">${[0, 1, 2, 3, 4].map((quarter) => html`<span>${label(instantOf(history, (last * quarter) / 4))}</span>`)}</div>
       </div>
     <//>
   `;
