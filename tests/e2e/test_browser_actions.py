@@ -548,6 +548,20 @@ async def test_a_queues_form_shows_errors_and_conflicts_beside_their_fields(page
     assert (await read(client, "queues/mail"))["settings"]["retry"] == {"max_attempts": 5, "factor": 3, "jitter": False}
 
 
+async def test_a_retention_without_a_unit_is_not_saved(page, tenant):
+    client, open_at = tenant
+    job = await client.jobs.create("mail")
+    user = await open_at("queues/mail")
+    await user.write("Keep finished jobs for", "7", enter=True)
+    await expect_error(page, "Keep finished jobs for", "Add a unit, as in 7d or 7s.")
+    assert (await read(client, "queues/mail"))["settings"]["retention_s"] == 30 * 86_400
+    user = await open_at(f"jobs/{job.job_id}")
+    await user.press("Edit…")
+    for label in ("Keep as a dead letter", "Keep when finished"):  # The first invalid field gets the focus.
+        await user.write(label, "90", enter=True)
+        await expect_error(page, label, "Add a unit, as in 90d or 90s.")
+
+
 async def test_a_due_job_is_edited_and_its_copy_keeps_its_options(page, tenant):
     client, open_at = tenant
     job = await client.jobs.create("mail")

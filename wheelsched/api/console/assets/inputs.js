@@ -5,6 +5,7 @@ import { durationInput, fromInput, parseDuration, toInput } from "./format.js";
 export const trimmed = (text) => text.trim();
 
 export const durationField = (seconds) => ({ value: durationInput(seconds), parse: parseDuration });
+export const retentionField = (seconds) => ({ ...durationField(seconds), parse: parseRetention });
 export const numberField = (value) => ({ value: String(value ?? ""), inputmode: "decimal", parse: parseNumber });
 export const instantField = (instant) => ({ type: "datetime-local", required: true, value: toInput(instant), parse: fromInput });
 
@@ -25,6 +26,13 @@ function parseDelays(text) {
   // "1m 10m 1h" would be one delay of 71 minutes.
   if (/[a-z]\s+\d|\d\s+\d/.test(text)) throw new Error("Put a comma between the delays, as in 1m, 10m, 1h30m.");
   return delays.length ? delays : null;
+}
+
+/** Whoever types 7 means days, and 7 seconds would delete the jobs for good. */
+function parseRetention(text) {
+  const seconds = parseDuration(text);
+  if (Number(text) > 0) throw new Error(`Add a unit, as in ${seconds}d or ${seconds}s.`);
+  return seconds;
 }
 
 function parseNumber(text) {

@@ -3,7 +3,7 @@
 import { useEffect, useState } from "./vendor/hooks.js";
 import { get } from "./api.js";
 import { fieldError } from "./draft.js";
-import { delaysField, durationField, parseJson, priorityField, trimmed } from "./inputs.js";
+import { delaysField, parseJson, priorityField, retentionField, trimmed } from "./inputs.js";
 import { html } from "./parts.js";
 
 /** Returns the fields for a job's queue, task, priority, payload and options. `at` is the pointer to the job in the request. */
@@ -38,14 +38,14 @@ export const optionFields = ({ retry, retention_s, dead_retention_s, tasks }, at
   },
   retention_s: {
     label: "Keep when finished",
-    ...durationField(retention_s),
+    ...retentionField(retention_s),
     placeholder: "As its queue does",
     hint: "After success or cancellation, such as 1h.",
     pointers: [`${at}/retention_s`],
   },
   dead_retention_s: {
     label: "Keep as a dead letter",
-    ...durationField(dead_retention_s),
+    ...retentionField(dead_retention_s),
     placeholder: "As its queue does",
     hint: "Such as 7d.",
     pointers: [`${at}/dead_retention_s`],

@@ -4,7 +4,7 @@ import { get, isGone } from "./api.js";
 import { ActionButton, ActionForm } from "./dialogs.js";
 import { defineAction } from "./draft.js";
 import { count, sum } from "./format.js";
-import { delaysField, durationField, numberField, parseJson } from "./inputs.js";
+import { delaysField, durationField, numberField, parseJson, retentionField } from "./inputs.js";
 import { FIELDS } from "./pages/queue_fields.js";
 import { html } from "./parts.js";
 
@@ -36,7 +36,8 @@ function declaredField(
   const value = settings[name]; // undefined until the cluster has switched to the setting's data format
   const common = { label: title, hint: words ? `${name}, ${words}` : name };
   if (options) return { ...common, options, value: String(value ?? false), parse: (text) => text === "true" };
-  return { ...common, ...(duration ? durationField : numberField)(value), placeholder, required: !nullable && value !== undefined };
+  const field = name === "retention_s" ? retentionField : duration ? durationField : numberField;
+  return { ...common, ...field(value), placeholder, required: !nullable && value !== undefined };
 }
 
 /** Returns the fields. Each is named by its setting's path in a request, as in `retry/for_s`. */
