@@ -47,6 +47,7 @@ _PARTITION_OF: Final[Mapping[tuple[str, bytes], Callable[[bytes], int]]] = {
     **{(family, b""): _id_at(2) for family in (keys.STATE, keys.ATTEMPTS)},
     **{(keys.SCHEDULES, letter): _first_two_names for letter in (b"d", b"c", b"e")},
     **{(keys.SCHEDULES, letter): _id_at(3) for letter in (b"r", b"k", b"g", b"f", b"x", b"i", b"j", b"l", b"m", b"p", b"y", b"z")},
+    (keys.SCHEDULES, b"X"): _id_at_end,
     (keys.META, b"b"): _id_at_end,
     (keys.META, LOG_LETTER): _id_at(3),
     (keys.META, events.TROUBLE): _first_two_names,
