@@ -316,7 +316,8 @@ def test_a_copy_that_is_killed_halfway_and_repeated_creates_each_job_once(client
     # The process kills itself once half of the jobs have been accepted, before it has seen that.
     program = f"""
 import os, signal
-from wheelsched.cli import main, node_client
+from wheelsched.cli import main
+from wheelsched.cli.shared import node_client
 send, sent = node_client.NodeConnection.send_batch, []
 def send_then_die(self, path, member, items):
     results = send(self, path, member, items)

@@ -12,7 +12,7 @@ from playwright.async_api import expect
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
-from wheelsched.cli.stop_blockers import stop_blockers
+from wheelsched.cli.cluster.stop_blockers import stop_blockers
 from wheelsched.core.instants import format_instant
 from wheelsched.runtime.tls import certificate_end_s
 

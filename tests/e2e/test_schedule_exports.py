@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from wheelsched.cli import node_client
+from wheelsched.cli.shared import node_client
 from wheelsched.client import Client
 from wheelsched.core import exact_json
 from wheelsched.core.tokens import new_token

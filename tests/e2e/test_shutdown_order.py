@@ -18,7 +18,8 @@ async def stop_and_keep_reading(*arguments):
         arguments[-1].store.get("meta", b"missing")
         await asyncio.sleep(0)
 
-with patch(sys.argv.pop(), stop_and_keep_reading), patch("wheelsched.cli.serve.tune_gc", lambda: signal.raise_signal(signal.SIGHUP)):
+hang_up = patch("wheelsched.cli.processes.serve.tune_gc", lambda: signal.raise_signal(signal.SIGHUP))
+with patch(sys.argv.pop(), stop_and_keep_reading), hang_up:
     runpy.run_module("wheelsched.cli", run_name="__main__")
 """
 

@@ -40,7 +40,7 @@ import pytest
 from tests.harness.isolation import is_unguarded
 from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
-from wheelsched.cli.serve import DEV_GROUP_COUNT
+from wheelsched.cli.processes.serve import DEV_GROUP_COUNT
 from wheelsched.runtime.config import check_settings
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -8,7 +8,7 @@ import uvloop  # noqa: F401
 import tests.harness.forked_executor
 import tests.harness.process  # noqa: F401
 import wheelsched.api
-import wheelsched.cli.serve
+import wheelsched.cli.processes.serve
 import wheelsched.executor.process_setup
 import wheelsched.node  # noqa: F401
 

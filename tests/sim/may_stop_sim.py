@@ -27,7 +27,7 @@ from tests.harness.world import ensure
 from tests.sim import membership_sim
 from tests.sim.membership_sim import NAMES, ChangingCluster
 from tests.sim.seed_options import add_seed_options
-from wheelsched.cli.stop_blockers import stop_blockers
+from wheelsched.cli.cluster.stop_blockers import stop_blockers
 from wheelsched.cluster.transport import setup
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.commands import PauseQueue

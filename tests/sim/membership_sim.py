@@ -45,7 +45,7 @@ from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import SlowStore, ensure
 from tests.sim.seed_options import add_seed_options
-from wheelsched.cli.serve import tune_gc
+from wheelsched.cli.processes.serve import tune_gc
 from wheelsched.cluster.membership import absences, reconciler
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable

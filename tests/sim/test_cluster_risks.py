@@ -8,7 +8,7 @@ import pytest
 from tests.harness.virtual_regions import open_regions
 from tests.harness.virtual_zones import open_zones
 from tests.sim.may_stop_sim import FaultyCluster
-from wheelsched.cli.stop_blockers import stop_blockers
+from wheelsched.cli.cluster.stop_blockers import stop_blockers
 from wheelsched.cluster.membership import risks
 from wheelsched.model.commands import PauseQueue
 

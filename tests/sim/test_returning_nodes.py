@@ -95,7 +95,7 @@ async def test_a_node_outside_the_meta_group_lets_an_upgrade_continue_and_is_the
 
 
 async def test_no_other_node_may_stop_while_a_ready_voter_waits_for_snapshots(monkeypatch):
-    from wheelsched.cli.stop_blockers import stop_blockers  # release 0.5.0, which also runs this file, lacks it
+    from wheelsched.cli.cluster.stop_blockers import stop_blockers  # release 0.5.0, which also runs this file, lacks it
 
     async with running(monkeypatch, 3, group_count=6, replace_after_s=0) as cluster:
         await cluster.settle("n1", lambda status: not stop_blockers(status))

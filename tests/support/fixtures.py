@@ -10,9 +10,9 @@ import pytest
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.support.imports_reference import NOW_MS
-from wheelsched.cli import node_client
 from wheelsched.cli.importing import common
 from wheelsched.cli.main import main
+from wheelsched.cli.shared import node_client
 from wheelsched.client import Backoff
 
 

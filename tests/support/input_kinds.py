@@ -16,11 +16,11 @@ import click
 
 from tests.support.aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
 from tests.support.imports_reference import NOW_MS, ZONES, the_settings
-from wheelsched.cli.batch_requests import lines_of
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.flows import _tasks_of, _YamlValue
 from wheelsched.cli.importing.common import read_file
-from wheelsched.cli.options import JSON
+from wheelsched.cli.jobs.flows import _tasks_of, _YamlValue
+from wheelsched.cli.shared.batch_requests import lines_of
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.options import JSON
 from wheelsched.cluster.transport.setup import read_secret
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest

@@ -22,7 +22,7 @@ ARCHITECTURE = ROOT.parent / "docs" / "architecture.md"
 LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
 # The same rule within a package. "." stands for the modules that lie directly in it.
 SUBLAYERS = {
-    "cli": ("check demo programs", "importing", "."),
+    "cli": ("check demo programs", "importing", "backups", "cluster processes schedules", "jobs", ".", "shared"),
     "api": (".", "handlers", "codec", "context console"),
     "services": ("backup diagnostics events rewind", ". blobs broadcasts callbacks format0 tenants"),
     "scheduler": (
@@ -47,7 +47,7 @@ SUBLAYERS = {
 # worker imports it by name, possibly after an upgrade.
 WORKER_SHARED = {"worker.outcomes", "worker.handover"}
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
-FOLDERS = {("executor", "connections"), ("engine", "schedules"), ("engine", "rewind"), ("cli", "processes")}
+FOLDERS = {("executor", "connections"), ("engine", "schedules"), ("engine", "rewind"), ("services", "jobs")}
 SDK = ("client", "leasing", "worker", "celery", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {

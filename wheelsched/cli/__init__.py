@@ -2,11 +2,11 @@
 
 Guarantees:
 - With `--json`, stdout has exactly one JSON document.
-- Exit codes are those listed in `errors.py`.
+- Exit codes are those listed in `shared/errors.py`.
 - A failure is reported in one sentence that includes a remedy.
 
-Read `main.py` first (the command tree), then `serve.py` (how a node starts and stops). There is one module per noun, such as `jobs.py`.
-They share `options.py`, `node_client.py` (requests), `output.py` (printing) and `batch_requests.py` (batches).
+Read `main.py` first (the command tree), then `processes/serve.py` (how a node starts and stops). Each noun has a module, such as
+`queues.py`, or a folder, such as `jobs/`. `shared/` has their options, requests and output.
 """
 
 from wheelsched.cli.main import main

@@ -6,8 +6,8 @@ from typing import IO
 
 import click
 
-from wheelsched.cli.options import CommandContext, remote_options
-from wheelsched.cli.output import printable_lines
+from wheelsched.cli.shared.options import CommandContext, remote_options
+from wheelsched.cli.shared.output import printable_lines
 from wheelsched.core.blob_refs import OCTETS
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.core.private_files import make_private_if_empty

@@ -6,8 +6,8 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, CommandContext, limit_option, remote_options
-from wheelsched.cli.output import short
+from wheelsched.cli.shared.options import DURATION, CommandContext, limit_option, remote_options
+from wheelsched.cli.shared.output import short
 from wheelsched.core.schemas.enums import TargetStateName
 
 _COLUMNS: Final = ("TARGET", "STATE", ">IN FLIGHT", ">WAITING", ">FAILURES", "NEXT PROBE", "~LAST ERROR")

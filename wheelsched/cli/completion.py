@@ -9,9 +9,9 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from wheelsched.cli.node_client import NodeConnection, choose_url
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.node_client import NodeConnection, choose_url
+from wheelsched.cli.shared.options import json_option
+from wheelsched.cli.shared.output import Output
 from wheelsched.client.access import AccessOptions
 
 # How long completion waits for the node. It is short, because the user is waiting at the prompt.

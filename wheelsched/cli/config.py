@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.options import json_option
+from wheelsched.cli.shared.output import Output
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, reference_yaml

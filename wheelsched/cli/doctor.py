@@ -19,9 +19,9 @@ from typing import Final, Literal
 import click
 
 from wheelsched._native import missing_modules
-from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, OK
+from wheelsched.cli.shared.options import json_option
+from wheelsched.cli.shared.output import Output
 from wheelsched.core import distributions
 from wheelsched.core.platforms import IS_WINDOWS, REUSE_ADDRESS
 from wheelsched.core.settings import Settings

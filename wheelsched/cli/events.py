@@ -6,9 +6,9 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.callback_options import join_headers
-from wheelsched.cli.options import CommandContext, Timestamp, remote_options
-from wheelsched.cli.output import short
+from wheelsched.cli.shared.callback_options import join_headers
+from wheelsched.cli.shared.options import CommandContext, Timestamp, remote_options
+from wheelsched.cli.shared.output import short
 from wheelsched.client.events import FOLLOW_WAIT_S
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.schemas.enums import EventTypeName

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import TIME, CommandContext, remote_options
+from wheelsched.cli.shared.options import TIME, CommandContext, remote_options
 
 _BAR_WIDTH: Final = 40
 

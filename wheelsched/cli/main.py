@@ -17,26 +17,26 @@ import click
 from click.shell_completion import CompletionItem
 
 import wheelsched
-from wheelsched.cli.errors import FAILURE, reject_on_windows, run_and_report
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, reject_on_windows, run_and_report
+from wheelsched.cli.shared.output import Output
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.private_files import make_private_if_empty, private_umask
 
 # heading -> name -> (module, attribute, one line of help)
 _GROUPS: Final = {
     "Run": {
-        "dev": ("serve", "dev", "Run a single node for development."),
-        "serve": ("serve", "serve", "Run a node from a configuration file."),
+        "dev": ("processes.serve", "dev", "Run a single node for development."),
+        "serve": ("processes.serve", "serve", "Run a node from a configuration file."),
         "worker": ("worker", "worker", "Run an application's handlers."),
         "exec": ("programs.commands", "exec_program", "Run a program for each job in a queue."),
         "crontab": ("programs.commands", "crontab", "Run a crontab on any number of machines."),
         "demo": ("demo.command", "demo", "Run jobs, kill the node midway, and check that none is lost."),
     },
     "Jobs": {
-        "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
-        "schedules": ("schedules", "schedules", "Manage recurring jobs."),
+        "jobs": ("jobs.command", "jobs", "Create, inspect and change jobs."),
+        "schedules": ("schedules.command", "schedules", "Manage recurring jobs."),
         "queues": ("queues", "queues", "Inspect, configure, pause and resume queues."),
-        "dead-letters": ("dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
+        "dead-letters": ("jobs.dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
         "blobs": ("blobs", "blobs", "Upload and download large payloads."),
         "targets": ("callbacks", "targets", "Inspect and reset callback circuit breakers."),
         "import": ("importing.commands", "imports", "Import schedules from another scheduler."),
@@ -57,11 +57,11 @@ _GROUPS: Final = {
         "audit": ("audit", "audit", "Show the audit log."),
     },
     "Cluster and backups": {
-        "cluster": ("cluster", "cluster", "Inspect a cluster, and add or remove nodes."),
-        "backup": ("backup", "backup", "Back up a running node or cluster."),
-        "backups": ("continuous_backups", "backups", "Inspect continuous backups."),
-        "verify": ("backup", "verify", "Verify a backup, offline."),
-        "restore": ("backup", "restore", "Restore a backup into a new cluster."),
+        "cluster": ("cluster.command", "cluster", "Inspect a cluster, and add or remove nodes."),
+        "backup": ("backups.backup", "backup", "Back up a running node or cluster."),
+        "backups": ("backups.continuous_backups", "backups", "Inspect continuous backups."),
+        "verify": ("backups.backup", "verify", "Verify a backup, offline."),
+        "restore": ("backups.backup", "restore", "Restore a backup into a new cluster."),
     },
     "Set up": {
         "config": ("config", "config", "Check a configuration file, or list all settings."),

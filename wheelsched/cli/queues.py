@@ -11,12 +11,12 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.batch_requests import each
-from wheelsched.cli.callback_options import parse_statuses
-from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, limit_option, remote_options, retry_curve_options
-from wheelsched.cli.output import print_notice
-from wheelsched.cli.setting_options import setting_options
+from wheelsched.cli.shared.batch_requests import each
+from wheelsched.cli.shared.callback_options import parse_statuses
+from wheelsched.cli.shared.errors import OK
+from wheelsched.cli.shared.options import DURATION, CommandContext, JsonValue, ParamType, limit_option, remote_options, retry_curve_options
+from wheelsched.cli.shared.output import print_notice
+from wheelsched.cli.shared.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.limits import PAGE_MAX

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import CommandContext, remote_options
-from wheelsched.cli.output import print_notice
+from wheelsched.cli.shared.options import CommandContext, remote_options
+from wheelsched.cli.shared.output import print_notice
 
 _COLUMNS: Final = ("QUEUE", "~TASK", ">RUNNING", ">SUCCEEDED", ">FAILED", ">DEAD", ">MEDIAN", ">P95", ">LONGEST")
 # The sort is stable, and the server lists tasks by queue and name.

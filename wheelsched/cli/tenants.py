@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import DURATION, CommandContext, limit_option, remote_options, require_confirmation
 from wheelsched.cli.queues import change_parsing
-from wheelsched.cli.setting_options import setting_options
+from wheelsched.cli.shared.options import DURATION, CommandContext, limit_option, remote_options, require_confirmation
+from wheelsched.cli.shared.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import SETTING_MAX
 from wheelsched.core.schemas.declarations import DeclaredField

@@ -6,8 +6,8 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, TIME, CommandContext, json_option, limit_option, remote_options
-from wheelsched.cli.output import Output, printable
+from wheelsched.cli.shared.options import DURATION, TIME, CommandContext, json_option, limit_option, remote_options
+from wheelsched.cli.shared.output import Output, printable
 from wheelsched.core.schemas.enums import ScopeName
 from wheelsched.core.tokens import new_token
 

@@ -9,8 +9,8 @@ from typing import Any, Final, Literal
 
 import click
 
-from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import depth_cell, seconds
+from wheelsched.cli.shared.options import CommandContext, remote_options
 from wheelsched.cli.tenants import usage_cell
 
 # A node does not refresh its overview more often than this.

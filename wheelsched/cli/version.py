@@ -8,8 +8,8 @@ import click
 
 import wheelsched
 from wheelsched._native import MODULES, NATIVE, missing_modules
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.options import json_option
+from wheelsched.cli.shared.output import Output
 
 
 @click.command()

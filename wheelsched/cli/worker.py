@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
-from wheelsched.cli.executable import require_python_package
-from wheelsched.cli.options import F, ParamType, json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.shared.executable import require_python_package
+from wheelsched.cli.shared.options import F, ParamType, json_option
+from wheelsched.cli.shared.output import Output
 from wheelsched.worker.command import run_worker
 from wheelsched.worker.options import OPTIONS, Option, UsageError, WorkerOptions
 from wheelsched.worker.tasks.schedules import Synced

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import CommandContext, limit_option, remote_options
+from wheelsched.cli.shared.options import CommandContext, limit_option, remote_options
 
 
 @click.command()

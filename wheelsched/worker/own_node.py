@@ -1,4 +1,4 @@
-"""Keeps a node running in a worker's data directory. `cli/own_node.py` is that node's process.
+"""Keeps a node running in a worker's data directory. `cli/processes/own_node.py` is that node's process.
 
 Every worker on the directory watches the node's lock, and starts a node as its child when the lock is free. If two do so at once, the
 child that does not get the lock exits. A node ends with the worker that started it, and another worker then starts the next.
@@ -106,7 +106,7 @@ class _NodeSupervisor:
 
     def __init__(self, data_dir: str, arguments: Sequence[str]) -> None:
         self._data_dir = data_dir
-        self._command = [sys.executable, "-P", "-m", "wheelsched.cli.own_node", data_dir, str(os.getpid()), *arguments]
+        self._command = [sys.executable, "-P", "-m", "wheelsched.cli.processes.own_node", data_dir, str(os.getpid()), *arguments]
         # A service manager's notifications are the worker's.
         self._environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._stopping = threading.Event()

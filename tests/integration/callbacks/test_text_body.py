@@ -13,7 +13,7 @@ from tests.harness.callers import open_callers
 from tests.harness.serving import serving
 from tests.integration.callbacks.test_api import executor
 from tests.support.scheduling import scheduling
-from wheelsched.cli.callback_options import callback_options
+from wheelsched.cli.shared.callback_options import callback_options
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
 from wheelsched.core.schemas.strict_json import encode
 

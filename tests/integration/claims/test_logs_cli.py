@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from wheelsched.cli import job_logs
+from wheelsched.cli.jobs import job_logs
 
 JOB_ID = "job_" + "0" * 32
 AT = "2026-01-01T00:00:00.123Z"

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode, problem
 from tests.harness.serving import Serving, serving
 from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
-from wheelsched.cli.cluster import _has_joined
+from wheelsched.cli.cluster.command import _has_joined
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.member_table import raft_id_of_generation
 from wheelsched.core.schemas.cluster import ClusterGroup, ClusterInfo, ClusterMember, GroupReplica

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.flows import test_api
 from tests.integration.flows.test_api import create, end, statuses
 from tests.support.scheduling import Scheduling
-from wheelsched.cli.flows import _again, task_rows
+from wheelsched.cli.jobs.flows import _again, task_rows
 
 pytestmark = pytest.mark.slow
 

@@ -19,8 +19,8 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.fake_server import FakeServer, Fault
-from wheelsched.cli.node_client import NodeConnection
-from wheelsched.cli.output import table_lines
+from wheelsched.cli.shared.node_client import NodeConnection
+from wheelsched.cli.shared.output import table_lines
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
 

@@ -14,7 +14,7 @@ from tests.harness.commands import Call
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.imports_reference import NOW_MS, put, the_settings
 from tests.support.input_kinds import CELERY_DUMP, CRONJOB, SAM, SERVERLESS
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.cron.importers import read_celery_beat, read_eventbridge, read_kubernetes
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from tests.harness.commands import Call, ScriptedNode, problem
-from wheelsched.cli import node_client
 from wheelsched.cli.importing.commands import next_runs_text
 from wheelsched.cli.importing.merge import with_record
+from wheelsched.cli.shared import node_client
 from wheelsched.client import Backoff
 from wheelsched.cron.importers.local_time_conversion import parse_instant
 

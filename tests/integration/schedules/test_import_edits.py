@@ -11,7 +11,7 @@ from tests.harness.node import open_test_node
 from tests.support.imports_reference import NOW_MS
 from tests.support.input_kinds import CELERY_DUMP, CRONJOB, SAM, SERVERLESS
 from wheelsched.cli.importing import apply
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.node_client import NodeConnection
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.crontab_machines import CrontabMachine
 from tests.integration.schedules.test_sdk import served
-from wheelsched.cli.schedules import preview_here
+from wheelsched.cli.schedules.command import preview_here
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule
 from wheelsched.cron import ZoneData, parse
 from wheelsched.cron.long_steps import long_step_faults, without_long_steps

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.support.scheduling import scheduling
-from wheelsched.cli.schedules import preview_here
+from wheelsched.cli.schedules.command import preview_here
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.core.instants import parse_instant
 from wheelsched.cron import ScheduleTiming, ZoneData, parse

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.harness.commands import ScriptedNode
-from wheelsched.cli import backup_request
+from wheelsched.cli.backups import backup_request
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import yaml
 
 from tests.harness.node import START_MS, open_test_node
 from tests.support.backups import upload_without_threads, wait_current, wait_for
-from wheelsched.cli import continuous_backups
+from wheelsched.cli.backups import continuous_backups
 from wheelsched.core.instants import format_instant
 from wheelsched.services.backup.continuous import service
 

@@ -15,8 +15,8 @@ from typing import Any
 from multidict import CIMultiDict
 from sqlalchemy import StaticPool, create_engine
 
-from wheelsched.cli import batch_requests
 from wheelsched.cli.main import main as command_line
+from wheelsched.cli.shared import batch_requests
 from wheelsched.client import Client, NewJob, calls, transport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError

@@ -23,7 +23,7 @@ from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage, print_report
 from wheelsched.cli.demo.workload import KIND_BY_NAME, planned_jobs
 from wheelsched.cli.main import cli
-from wheelsched.cli.options import Duration
+from wheelsched.cli.shared.options import Duration
 from wheelsched.client import Client
 
 
@@ -66,7 +66,7 @@ def test_no_summary_is_cut_off_in_an_80_column_terminal(path: tuple[str, ...]) -
 @pytest.mark.slow
 def test_a_command_that_asks_a_node_loads_nothing_of_a_node() -> None:
     """A script may call it a thousand times; with metrics, logs and progress bars it took three times as long to start."""
-    script = "import sys, wheelsched.cli.main, wheelsched.cli.jobs; print(*sys.modules)"
+    script = "import sys, wheelsched.cli.main, wheelsched.cli.jobs.command; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
     assert not {"asyncio", "structlog", "prometheus_client", "rich.console", "wheelsched.runtime", "aiohttp"} & set(loaded)
 

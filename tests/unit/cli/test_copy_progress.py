@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
+from wheelsched.cli.cluster.copy_progress import MoveEstimate, describe_copy
 from wheelsched.core.progress import describe_remaining
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.commands import Call, ScriptedNode, problem
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.output import Output
 
 TRICKY = "é\u202e001\u2066\u200f\x9b2J\x1b[2J\x7f\r\u2028\U000e0041\nerror: forged"
 JOB = {"job_id": "job_1", "queue": "q", "status": "DEAD", "fire_at": "2026-01-01T00:00:00Z", "attempt": 1, "priority": "default"}

@@ -2,8 +2,8 @@ import re
 
 from click.testing import CliRunner
 
-from wheelsched.cli import errors
 from wheelsched.cli.main import cli
+from wheelsched.cli.shared import errors
 
 
 def test_the_help_lists_every_exit_code():

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from wheelsched.cli.output import indented_json
+from wheelsched.cli.shared.output import indented_json
 from wheelsched.core import exact_json
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from wheelsched import __version__
-from wheelsched.cli.cluster import _show_upgrade
+from wheelsched.cli.cluster.command import _show_upgrade
 from wheelsched.model.formats import NEWEST_FORMAT as NEW
 
 OLD = NEW - 1

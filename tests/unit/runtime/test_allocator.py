@@ -9,7 +9,7 @@ import pytest
 # Starts a node's process as far as its event loop, and then copies each chunk a few times, as the transport does.
 COUNT_NEW_BYTES = """
 import resource
-from wheelsched.cli import serve
+from wheelsched.cli.processes import serve
 from wheelsched.cluster.replication.file_snapshots import DATA_BYTES
 from wheelsched.core.settings import Settings
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
+from wheelsched.cli.shared.errors import CommandFailed
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.placement_risks import outgrown_groups
@@ -122,8 +122,8 @@ def test_a_process_may_present_the_certificate_of_its_own_machine(processes: str
 
 
 async def test_a_system_without_port_sharing_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from wheelsched.cli.errors import CommandFailed
     from wheelsched.cli.processes import preflight
+    from wheelsched.cli.shared.errors import CommandFailed
 
     monkeypatch.setattr(preflight, "_has_port_sharing", lambda: False)
     with pytest.raises(CommandFailed, match="needs Linux"):

@@ -20,9 +20,9 @@ from wheelsched.cli.check.repairs import apply_repairs
 from wheelsched.cli.check.report import CheckReport
 from wheelsched.cli.check.sending import NoticeDestination, OutgoingNotice, read_destinations, send_all
 from wheelsched.cli.check.state_file import locked_state, new_state, save_state
-from wheelsched.cli.errors import FAILURE, OK, UNDELIVERED, UNREACHABLE, CommandFailed
-from wheelsched.cli.options import DURATION, CommandContext, remote_options
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, OK, UNDELIVERED, UNREACHABLE, CommandFailed
+from wheelsched.cli.shared.options import DURATION, CommandContext, remote_options
+from wheelsched.cli.shared.output import Output
 from wheelsched.core.data_dirs import read_console_url
 from wheelsched.core.schemas.base import check_name
 

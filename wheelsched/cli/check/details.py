@@ -7,8 +7,8 @@ from typing import Final
 from wheelsched.cli.check.findings import FailureDetails, FailureKey
 from wheelsched.cli.check.news import CheckNews
 from wheelsched.cli.check.tenant_api import Document, TenantApi
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.core import exact_json
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import Forbidden, NotFound, WheelschedError

@@ -28,8 +28,8 @@ from wheelsched.cli.check.findings import (
 from wheelsched.cli.check.news import CheckState, doubtful_problems
 from wheelsched.cli.check.overdue import OverdueSearch, busy_codes, count_jobs, format_age, patience_ms
 from wheelsched.cli.check.tenant_api import Document, TenantApi
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.full_quota import describe_full_quota
 from wheelsched.core.instants import parse_instant

@@ -13,8 +13,8 @@ from wheelsched.cli.check.failures import FailureScan
 from wheelsched.cli.check.findings import CheckFindings, FailureKey, FailureTally
 from wheelsched.cli.check.news import GROUPS_MAX, CheckState, NoticeLedger
 from wheelsched.cli.check.tenant_api import TenantApi
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.core.errors import Forbidden, NotFound, WheelschedError
 from wheelsched.core.instants import parse_instant
 

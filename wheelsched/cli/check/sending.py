@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from wheelsched.cli.errors import USAGE, CommandFailed
-from wheelsched.cli.output import print_notice
+from wheelsched.cli.shared.errors import USAGE, CommandFailed
+from wheelsched.cli.shared.output import print_notice
 from wheelsched.core.masking import MaskedText
 from wheelsched.core.text_files import MIB, STRAY_BYTE, TextFileReadError, read_text
 

@@ -13,8 +13,8 @@ from typing import IO, Final
 import msgspec
 
 from wheelsched.cli.check.news import CheckState
-from wheelsched.cli.errors import UNDELIVERED, CommandFailed
-from wheelsched.cli.output import print_notice
+from wheelsched.cli.shared.errors import UNDELIVERED, CommandFailed
+from wheelsched.cli.shared.output import print_notice
 from wheelsched.core.platforms import lock_nowait
 from wheelsched.core.text_files import read_bytes
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.core.limits import PAGE_MAX
 
 _FIRST_PAGE: Final = 10

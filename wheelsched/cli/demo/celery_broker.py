@@ -18,8 +18,8 @@ from celery import Celery
 
 from wheelsched.cli.demo import celery_tasks
 from wheelsched.cli.demo.processes import START_S, log_file, node_process, running_process, tail
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.output import Output
 from wheelsched.client import Client
 
 _TASKS: Final = 200

@@ -30,7 +30,7 @@ from wheelsched.cli.demo.processes import (
 from wheelsched.cli.demo.report import Outage
 from wheelsched.cli.demo.runner import Demo
 from wheelsched.cli.demo.workload import LEASE_S, QUEUE
-from wheelsched.cli.errors import CommandFailed
+from wheelsched.cli.shared.errors import CommandFailed
 from wheelsched.client import Client
 from wheelsched.core.errors import WheelschedError
 

@@ -20,10 +20,10 @@ from wheelsched.cli.demo.cron import run_cron_demo
 from wheelsched.cli.demo.region import RegionDemo
 from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
-from wheelsched.cli.errors import FAILURE, OK, CommandFailed, reject_on_windows
-from wheelsched.cli.executable import require_python_package
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output, console
+from wheelsched.cli.shared.errors import FAILURE, OK, CommandFailed, reject_on_windows
+from wheelsched.cli.shared.executable import require_python_package
+from wheelsched.cli.shared.options import json_option
+from wheelsched.cli.shared.output import Output, console
 
 _FAST: Final = 0.3
 

@@ -12,8 +12,8 @@ from subprocess import Popen
 from typing import Final
 
 from wheelsched.cli.demo.processes import START_S, log_file, node_process, running_process, tail, wait_for_workers
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.output import Output
 from wheelsched.client import Client, Job
 from wheelsched.commands.sessions import live_groups
 

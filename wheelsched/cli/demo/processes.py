@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 
-from wheelsched.cli.errors import UNREACHABLE, CommandFailed
+from wheelsched.cli.shared.errors import UNREACHABLE, CommandFailed
 from wheelsched.client import Client
 
 START_S: Final = 40.0

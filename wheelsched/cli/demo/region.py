@@ -15,8 +15,8 @@ from typing import Any, Final
 from wheelsched.cli.demo.cluster import NODES, ClusterDemo, node_addresses
 from wheelsched.cli.demo.processes import START_S, DemoNode, first_line, wait_ready
 from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.node_client import TIMEOUT_S, NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, parse_job_id
 

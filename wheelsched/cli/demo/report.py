@@ -14,10 +14,10 @@ from rich.console import Console, Group
 from rich.panel import Panel
 from rich.text import Text
 
-from wheelsched.cli import flows
 from wheelsched.cli.demo.workload import FAILING_CALLBACK, KIND_BY_NAME, RECEIVER_FAILURES, DemoJobKind, label_of
-from wheelsched.cli.output import table_lines
+from wheelsched.cli.jobs import flows
 from wheelsched.cli.queues import seconds
+from wheelsched.cli.shared.output import table_lines
 
 # The outcomes that justify another attempt. A success, fatal failure or cancellation ends the job.
 _CAUSES: Final = frozenset({"retryable_failure", "lease_expired", "timed_out", "released"})

@@ -34,9 +34,9 @@ from wheelsched.cli.demo.workload import (
     planned_jobs,
     steady_job,
 )
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import CommandFailed
+from wheelsched.cli.shared.node_client import TIMEOUT_S, NodeConnection
+from wheelsched.cli.shared.output import Output
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _WORKERS: Final = 2

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from wheelsched.cli.batch_requests import concurrently, is_rejection, stop
-from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
 from wheelsched.cli.importing.merge import merge, with_record
-from wheelsched.cli.options import CommandContext
+from wheelsched.cli.shared.batch_requests import concurrently, is_rejection, stop
+from wheelsched.cli.shared.errors import CommandFailed, failure_of
+from wheelsched.cli.shared.options import CommandContext
 from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, VersionMismatch, WheelschedError
 

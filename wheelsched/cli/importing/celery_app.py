@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from wheelsched.cli.errors import USAGE, CommandFailed
-from wheelsched.cli.executable import require_python_package
+from wheelsched.cli.shared.errors import USAGE, CommandFailed
+from wheelsched.cli.shared.executable import require_python_package
 from wheelsched.cron.importers import ImportPlan, ImportSettings
 from wheelsched.cron.importers.celery_beat import add_beat_entry
 from wheelsched.cron.importers.celery_settings import CelerySettings

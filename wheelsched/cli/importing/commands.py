@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.importing import common
 from wheelsched.cli.importing.apply import ApplyMode, apply_plan, report_outcome
 from wheelsched.cli.importing.common import check_zone, counted, read_file
 from wheelsched.cli.importing.diff import diff
-from wheelsched.cli.options import CommandContext, remote_options
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, OK, CommandFailed
+from wheelsched.cli.shared.options import CommandContext, remote_options
+from wheelsched.cli.shared.output import Output
 
 if TYPE_CHECKING:
     from wheelsched.cron.importers import ImportPlan, ImportSettings, ScheduleToImport

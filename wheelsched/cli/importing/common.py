@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from wheelsched.cli.errors import USAGE, CommandFailed
+from wheelsched.cli.shared.errors import USAGE, CommandFailed
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.text_files import FILE_BYTES_MAX, TextFileReadError, read_text
 

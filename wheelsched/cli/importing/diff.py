@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.importing import common
 from wheelsched.cli.importing.common import check_zone, counted, read_file
-from wheelsched.cli.options import DURATION, CommandContext, remote_options
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import FAILURE, OK
+from wheelsched.cli.shared.options import DURATION, CommandContext, remote_options
+from wheelsched.cli.shared.output import Output
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.text_files import MIB

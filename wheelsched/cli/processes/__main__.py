@@ -21,10 +21,10 @@ def main() -> int:
     import msgspec
     import structlog
 
-    from wheelsched.cli.errors import USAGE, CommandFailed, failure_of
-    from wheelsched.cli.output import Output
     from wheelsched.cli.processes.child import RELEASE_VARIABLE, REMOVED
-    from wheelsched.cli.serve import run_node
+    from wheelsched.cli.processes.serve import run_node
+    from wheelsched.cli.shared.errors import USAGE, CommandFailed, failure_of
+    from wheelsched.cli.shared.output import Output
     from wheelsched.core.same_release import release_mismatch
     from wheelsched.core.settings import Settings
     from wheelsched.runtime.system_calls import notify_systemd

@@ -9,7 +9,7 @@ import secrets
 import sys
 from pathlib import Path
 
-from wheelsched.cli.errors import USAGE, CommandFailed
+from wheelsched.cli.shared.errors import USAGE, CommandFailed
 from wheelsched.core.node_process_layout import PROCESSES_NAME, own_http_port, process_name
 from wheelsched.core.settings import Settings, peer_listener, split_address
 from wheelsched.runtime.config import data_dir

@@ -12,8 +12,8 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cli.errors import FAILURE, USAGE, CommandFailed
 from wheelsched.cli.processes.child import CHECK_S, REMOVED, ChildProcess
+from wheelsched.cli.shared.errors import FAILURE, USAGE, CommandFailed
 from wheelsched.core.node_process_layout import process_names
 from wheelsched.core.settings import Settings
 from wheelsched.node.config_reload import reload_settings

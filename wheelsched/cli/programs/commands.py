@@ -12,11 +12,11 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.importing.commands import check_name, check_prefix, print_plan
 from wheelsched.cli.importing.common import check_zone
-from wheelsched.cli.options import F, json_option
-from wheelsched.cli.output import Output
+from wheelsched.cli.shared.errors import OK, USAGE, CommandFailed
+from wheelsched.cli.shared.options import F, json_option
+from wheelsched.cli.shared.output import Output
 from wheelsched.cli.worker import worker_options
 from wheelsched.client.transport import urls_of
 from wheelsched.commands.exec_app import exec_app

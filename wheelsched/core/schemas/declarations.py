@@ -1,8 +1,9 @@
 """Declares queue and tenant settings, and the request fields that need a newer data format.
 
 A setting is declared once, by `setting(...)` in the annotation of its field in `QueuePut` or `TenantPut`. The conversion to and from the
-stored row (`api/codec/settings.py`), the format check (`api/rolling_upgrade.py`) and the command's options (`cli/setting_options.py`) read
-the declaration at run time. `make generate` writes the response models, the SDK's types, the console's form and the manual's tables.
+stored row (`api/codec/settings.py`), the format check (`api/rolling_upgrade.py`) and the command's options
+(`cli/shared/setting_options.py`) read the declaration at run time. `make generate` writes the response models, the SDK's types, the
+console's form and the manual's tables.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-../../../../wheelsched/cli/stop_blockers.py
+../../../../wheelsched/cli/cluster/stop_blockers.py

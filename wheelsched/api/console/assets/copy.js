@@ -1,4 +1,4 @@
-// Enqueues a finished job again as a new one, usually with a corrected payload. `cli/job_copy.py` follows the same rules.
+// Enqueues a finished job again as a new one, usually with a corrected payload. `cli/jobs/job_copy.py` follows the same rules.
 
 import { getText, hasScope, isGone } from "./api.js";
 import { mayHaveApplied } from "./changes.js";

@@ -1,0 +1,1 @@
+"""`wheelsched backup`, `backups`, `verify` and `restore`."""

@@ -1,0 +1,1 @@
+"""`wheelsched cluster`. Read `command.py` first."""

@@ -1,0 +1,1 @@
+"""`wheelsched jobs` and `wheelsched dead-letters`. Read `command.py` first."""

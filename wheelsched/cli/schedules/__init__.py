@@ -1,0 +1,1 @@
+"""`wheelsched schedules`. Read `command.py` first."""
