@@ -6,7 +6,7 @@ from codegen.regions import GeneratedFiles, markdown_file, markdown_table
 from wheelsched.core import limits
 from wheelsched.core.settings import Settings
 from wheelsched.model import audit, blobs
-from wheelsched.services.linked_jobs import CHILDREN_CHECKED_MAX
+from wheelsched.services.jobs.linked_jobs import CHILDREN_CHECKED_MAX
 from wheelsched.services.queues import QUEUES_OF_TENANT_MAX
 
 _DAY_S = 86_400

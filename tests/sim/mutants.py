@@ -55,9 +55,9 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
-from wheelsched.scheduler.remote.limit_ledgers import QueueLimitLedger
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
+from wheelsched.scheduler.shares.limit_ledgers import QueueLimitLedger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timers.wheels import Timers
 from wheelsched.services.attempts import AttemptService

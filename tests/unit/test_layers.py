@@ -19,13 +19,14 @@ ROOT = Path(wheelsched.__file__).parent
 ARCHITECTURE = ROOT.parent / "docs" / "architecture.md"
 
 # The server, from the top down. A package imports only from the layers after its own.
-LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
+LAYERS = ("cli", "api", "node", "services", "format0", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
 # The same rule within a package. "." stands for the modules that lie directly in it.
 SUBLAYERS = {
     "cli": ("check demo programs", "importing", "backups", "cluster processes schedules", "jobs", ".", "shared"),
     "api": (".", "handlers", "codec", "context console"),
-    "services": ("backup diagnostics events rewind", ". blobs broadcasts callbacks format0 tenants"),
+    "services": ("backup diagnostics events rewind", ". blobs broadcasts callbacks tenants"),
     "scheduler": (
+        "shares",
         "remote",
         ".",
         "upkeep reporting",
@@ -68,7 +69,7 @@ BESIDE = {
     "executor": {"client", "core", "leasing", "runtime"},
 }
 # Only these packages may import the two converters, which are not needed to serve jobs.
-RESTRICTED = {"cron.importers": {"cli", "commands"}, "services.format0": {"node", "services"}}
+RESTRICTED = {"cron.importers": {"cli", "commands"}, "format0": {"node", "services"}}
 PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas", "cli.check.findings", "cli.check.news")
 
 FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "threading", "zoneinfo", "datetime", "pathlib"}

@@ -15,7 +15,7 @@ from wheelsched.api.handlers import attempts, blobs, jobs, schedules
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.node import Node
-from wheelsched.services.linked_jobs import JobChange
+from wheelsched.services.jobs.linked_jobs import JobChange
 
 # Any other change to a job is checked like a cancellation, which reaches furthest.
 _JOB_CHANGES: Final[dict[object, JobChange]] = {

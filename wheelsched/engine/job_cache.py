@@ -6,7 +6,7 @@ The invariant `cache_agrees` says that a cached job equals what the store holds.
 each state write and by evicting a job whose job row is written. `CompiledRules` in `native/rows.pyx` does likewise. Code that replaces rows
 in any other way, such as installing a snapshot, must clear the cache. A leader also adds jobs between entries:
 `scheduler/firing/timer_loader.py` ahead of their due time or their claim, `scheduler/claims/reserved_job_rows.py` for a claim, and
-`services/jobs.py` for a bulk action.
+`services/jobs/service.py` for a bulk action.
 """
 
 from __future__ import annotations

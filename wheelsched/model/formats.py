@@ -4,7 +4,7 @@ Each group has a format (`GroupState.format`), and only a `RaiseFormat` in the g
 same entry. A rule or an encoder that differs between formats must ask the group's format and nothing else. The golden logs in
 `tests/formats/` fail when a change is not gated in this way.
 
-0   Commit 84557fa. It is not replayed: `wheelsched.services.format0` converts it at the first start.
+0   Commit 84557fa. It is not replayed: `wheelsched.format0` converts it at the first start.
 1   Commit 9f19729.
 2   Version 0.2.0, commit 489d8e74.
 3   Version 0.3.0, commit 7bbb9fb4.

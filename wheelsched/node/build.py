@@ -14,7 +14,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 import structlog
 
-from wheelsched import __version__
+from wheelsched import __version__, format0
 from wheelsched.cluster.membership.bootstrap import LISTEN_FIRST_MS, BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentityStore, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
@@ -48,7 +48,6 @@ from wheelsched.raft import make_configuration
 from wheelsched.runtime.cache_sizes import FULL_SIZES, CacheSizes
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.services import format0
 from wheelsched.services.blobs.storage_owner import obstacle_to_new_cluster
 from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, damage
 from wheelsched.store.data_directory import DB_NAME, DirectoryIdentity

@@ -34,7 +34,7 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.claims.claim_on_create import Inboxes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
-from wheelsched.scheduler.remote.limit_shares import LimitShareClient
+from wheelsched.scheduler.shares.limit_shares import LimitShareClient
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backlog_loading import BacklogLoading
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
@@ -46,8 +46,6 @@ from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.blobs.storage_owner import DataIdentity
 from wheelsched.services.broadcasts.service import BroadcastService
-from wheelsched.services.bulk_selection import BulkJobSelector
-from wheelsched.services.bulk_tallies import BulkTallies
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.claim_receipts import ABANDON_CLAIM, ClaimReceipts
@@ -68,14 +66,16 @@ from wheelsched.services.events.maintenance import EventFeedMaintenance
 from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.events.watcher import EventFeedWatcher
-from wheelsched.services.fan_out import ChildLister
 from wheelsched.services.forecast import ForecastService
-from wheelsched.services.jobs import JobService
-from wheelsched.services.lease_access import LeaseAccess
-from wheelsched.services.linked_jobs import LinkedJobs
+from wheelsched.services.jobs.bulk_selection import BulkJobSelector
+from wheelsched.services.jobs.bulk_tallies import BulkTallies
+from wheelsched.services.jobs.fan_out import ChildLister
+from wheelsched.services.jobs.lease_access import LeaseAccess
+from wheelsched.services.jobs.linked_jobs import LinkedJobs
+from wheelsched.services.jobs.result_waiter import ResultWaiter
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
-from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.rewind.service import RewindService
 from wheelsched.services.schedules import ScheduleService
 from wheelsched.services.tenants.audit import AuditLog

@@ -3,10 +3,8 @@
 A service reads the groups that this node leads from the store and the dispatcher's memory, and uses RPCs to merge the results of all
 leaders. A method whose name ends in `_here` uses only this node's data. Replicated state changes only through the Raft log.
 
-Read `result_types.py` (the result types) and `jobs.py` first.
+Read `result_types.py` (the result types) and `jobs/service.py` first.
 
-- Jobs: `job_listing.py` finds them, `bulk_selection.py` selects them for bulk changes, `result_waiter.py` waits for them to finish, and
-  `error_summary.py` summarises their errors.
 - Workers: `claims.py` serves claims, `attempts.py` handles leases and completions, and `workers.py` lists the workers.
 - Queues: `queues.py` reads and configures them, and `queue_problems.py` diagnoses them.
 - Schedules: `schedules.py` manages them, `time_zones.py` applies new time-zone data, and `forecast.py` counts upcoming jobs.

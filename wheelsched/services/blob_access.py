@@ -21,8 +21,8 @@ from wheelsched.model.flows import decode_graph, is_flow
 from wheelsched.model.rows import JobSpec, decode_definition, decode_spec
 from wheelsched.model.tenants import covers
 from wheelsched.runtime.pacer import paced
-from wheelsched.services.jobs import JobService
-from wheelsched.services.privacy import has_task_outside
+from wheelsched.services.jobs.privacy import has_task_outside
+from wheelsched.services.jobs.service import JobService
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 

@@ -23,8 +23,8 @@ from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import decode_definition, is_final
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import paced, paced_writes
-from wheelsched.services.job_listing import SortKeyRange
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.job_listing import SortKeyRange
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobFilter, QueueView
 from wheelsched.store import Store

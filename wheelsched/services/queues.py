@@ -26,8 +26,8 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.reporting.blocked_keys import find_blocked_keys
-from wheelsched.services.error_summary import cause_pattern
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.error_summary import cause_pattern
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
 from wheelsched.services.result_types import QueueView
 from wheelsched.store import Store

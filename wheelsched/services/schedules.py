@@ -38,7 +38,7 @@ from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
-from wheelsched.services.jobs import TRIES_MAX, schedule_busy
+from wheelsched.services.jobs.service import TRIES_MAX, schedule_busy
 from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord, ScheduleRunOutcome
 from wheelsched.services.stored_occurrences import StoredOccurrences
 from wheelsched.store import Store

@@ -20,8 +20,8 @@ from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
-from wheelsched.services import bulk_selection
 from wheelsched.services.diagnostics import dead_letters
+from wheelsched.services.jobs import bulk_selection
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from tests.harness.callers import open_callers
 from tests.support.threaded_servers import http_server
 from wheelsched.client import Client
 from wheelsched.core.errors import InvalidRequest, WheelschedError
-from wheelsched.services import jobs as job_service
+from wheelsched.services.jobs import service as job_service
 from wheelsched.testing import open_test_node
 
 pytestmark = pytest.mark.slow

@@ -16,7 +16,7 @@ from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.context.response_cache import HttpResponseTtlCache
 from wheelsched.core.instants import format_instant
-from wheelsched.services.error_summary import cause_pattern, error_summary
+from wheelsched.services.jobs.error_summary import cause_pattern, error_summary
 
 
 @pytest.fixture

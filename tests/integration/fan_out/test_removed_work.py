@@ -5,7 +5,7 @@ import pytest
 from tests.integration.fan_out.conftest import open_api
 from wheelsched.core.ids import parse_job_id
 from wheelsched.model import keys
-from wheelsched.services.linked_jobs import JobChange, LinkQuery
+from wheelsched.services.jobs.linked_jobs import JobChange, LinkQuery
 
 pytestmark = pytest.mark.slow
 

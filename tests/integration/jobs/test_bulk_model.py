@@ -20,8 +20,8 @@ from wheelsched.engine import GroupStateMachine
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import status_of
-from wheelsched.services import bulk_candidates
-from wheelsched.services.bulk_candidates import CancelTurn
+from wheelsched.services.jobs import bulk_candidates
+from wheelsched.services.jobs.bulk_candidates import CancelTurn
 from wheelsched.store.errors import StoreFailed
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

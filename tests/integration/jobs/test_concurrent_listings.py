@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.calling import OK, open_calling
 from tests.harness.http import call, open_api
-from wheelsched.services import jobs
+from wheelsched.services.jobs import service as jobs
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ from tests.harness.node import open_test_node
 
 
 async def test_a_long_history_keeps_the_newest_attempts_and_errors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.services.jobs.TRANSITIONS_MAX", 4)
-    monkeypatch.setattr("wheelsched.services.jobs.HISTORY_ERROR_BYTES_MAX", 20)
+    monkeypatch.setattr("wheelsched.services.jobs.service.TRANSITIONS_MAX", 4)
+    monkeypatch.setattr("wheelsched.services.jobs.service.HISTORY_ERROR_BYTES_MAX", 20)
     async with open_test_node() as direct:
         node = direct.node
         open_api(node)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.cluster import open_test_cluster
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.services import jobs as job_service
+from wheelsched.services.jobs import service as job_service
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -8,7 +8,7 @@ from tests.harness.cluster_process import key_in_group
 from tests.harness.virtual_zones import open_zones
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.keys import META_GROUP
-from wheelsched.scheduler.remote.limit_ledgers import ASK_AGAIN_MS
+from wheelsched.scheduler.shares.limit_ledgers import ASK_AGAIN_MS
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -15,7 +15,7 @@ from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.runtime.pacer import SLICE_S_MAX, Share, pacing
 from wheelsched.scheduler.firing.due_row_reader import LEAD_MS, DueRowReader
-from wheelsched.services import job_listing
+from wheelsched.services.jobs import job_listing
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.read_ahead import keys_beyond

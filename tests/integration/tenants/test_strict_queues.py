@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.integration.tenants.two_queues import CONTENT, FLOW, MARKER, SEARCHED, TEXT, TwoQueues, open_cluster
 from wheelsched.core.ids import format_token, group_of, parse_job_id
-from wheelsched.services import linked_jobs
+from wheelsched.services.jobs import linked_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -19,7 +19,7 @@ EXCEPTIONS = {
     """,
     "Due jobs are waiting for this loop.": """
         cluster/replication/multi_raft scheduler/claims/broker scheduler/firing/fire_loop scheduler/firing/timer_loader
-        scheduler/parking/job_key_rate scheduler/remote/limit_shares scheduler/schedules/occurrences scheduler/upkeep/ready_queue_refill
+        scheduler/parking/job_key_rate scheduler/shares/limit_shares scheduler/schedules/occurrences scheduler/upkeep/ready_queue_refill
     """,
     "A sink must keep up with the jobs whose events it delivers.": "services/events/sender",
     "It polls for a change, and does no work in between.": """

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.scheduler.remote.limit_coordinator import LimitCoordinator
-from wheelsched.scheduler.remote.limit_ledgers import ASK_AGAIN_MS, TOKENS_GONE_MS, TURN_MS, NodeLimitShare, QueueLimitLedger
-from wheelsched.scheduler.remote.limit_messages import (
+from wheelsched.scheduler.shares.limit_coordinator import LimitCoordinator
+from wheelsched.scheduler.shares.limit_ledgers import ASK_AGAIN_MS, TOKENS_GONE_MS, TURN_MS, NodeLimitShare, QueueLimitLedger
+from wheelsched.scheduler.shares.limit_messages import (
     DONE,
     LATE,
     REPORT_ALL,

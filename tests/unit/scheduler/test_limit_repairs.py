@@ -5,8 +5,8 @@ from itertools import count
 import pytest
 
 from wheelsched.scheduler.limits.strict_rate import NEVER_STARTED
-from wheelsched.scheduler.remote.limit_coordinator import LimitCoordinator
-from wheelsched.scheduler.remote.limit_messages import LimitUsageReport, QueueLimitUsage
+from wheelsched.scheduler.shares.limit_coordinator import LimitCoordinator
+from wheelsched.scheduler.shares.limit_messages import LimitUsageReport, QueueLimitUsage
 
 DAY_MS = 86_400_000
 

@@ -10,13 +10,13 @@ import pytest
 
 from tests.formats.fixtures import unpack
 from wheelsched.core.settings import ClusterSettings, NodeSettings, Settings
+from wheelsched.format0.directory import convert_store
+from wheelsched.format0.replica_selection import choose_sources
 from wheelsched.model import keys
 from wheelsched.model.rows import FORMAT, decode_counts, decode_state
 from wheelsched.model.states import Status
 from wheelsched.node import build
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.services.format0.directory import convert_store
-from wheelsched.services.format0.replica_selection import choose_sources
 from wheelsched.store.data_directory import DirectoryIdentity
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, stored_groups

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from wheelsched.services.error_summary import cause_pattern, type_pattern
-from wheelsched.services.payload_search import PayloadSearch
+from wheelsched.services.jobs.error_summary import cause_pattern, type_pattern
+from wheelsched.services.jobs.payload_search import PayloadSearch
 
 CELERY = {"task": "mail", "args": [7], "celery": {"headers": {"id": "aa-4711-bb"}, "properties": {}}}
 

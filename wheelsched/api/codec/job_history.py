@@ -19,7 +19,7 @@ from wheelsched.engine.context import placed
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import SCHEDULER, AttemptRow, JobState
 from wheelsched.model.states import LEASED, Outcome, Status
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.result_types import JobRecord
 
 _NULL: Final = Raw(b"null")

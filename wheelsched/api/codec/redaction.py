@@ -27,9 +27,9 @@ from wheelsched.model.rows import JobSpec, decode_spec
 from wheelsched.model.states import LEASED
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.services.error_summary import error_summary, retry_summary
 from wheelsched.services.events.cloudevents import FeedEvent
-from wheelsched.services.privacy import has_task_outside
+from wheelsched.services.jobs.error_summary import error_summary, retry_summary
+from wheelsched.services.jobs.privacy import has_task_outside
 from wheelsched.services.result_types import JobRecord, ScheduleRecord
 
 _CHARACTER_BYTES_MAX = 4

@@ -21,7 +21,7 @@ from wheelsched.model.commands import Create, CreateWithKey
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.node import Node
 from wheelsched.services.blob_access import CHECKED_SINCE_FORMAT
-from wheelsched.services.linked_jobs import JobChange, LinkQuery
+from wheelsched.services.jobs.linked_jobs import JobChange, LinkQuery
 
 # How long a group's leader may take to name a lease's queue. The other heartbeats of a batch wait meanwhile.
 _LOOK_UP_S: Final = 1.0

@@ -33,7 +33,7 @@ from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.overview import TenantOverview
 from wheelsched.services.diagnostics.tasks import TaskActivity
-from wheelsched.services.privacy import has_task_outside
+from wheelsched.services.jobs.privacy import has_task_outside
 from wheelsched.services.queue_problems import DetectedProblem, age_s
 from wheelsched.services.result_types import JobRecord, MinuteForecast
 

@@ -22,7 +22,7 @@ from wheelsched.model.commands import TRAITS, SucceedWithBlob
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
-from wheelsched.services.lease_access import stale_lease
+from wheelsched.services.jobs.lease_access import stale_lease
 
 # A failed upload is final this long before the attempt's timeout, or in its last quarter if that is shorter. The worker then has time to
 # report the success without its result, so that finished work does not run again.

@@ -1,6 +1,6 @@
 """The limits on starting jobs: a queue's pause, concurrency and rate, and a tenant's concurrency.
 
-In a cluster, each limit is divided among the nodes (`remote/limit_shares.py`). A node may use its *allowance* of `max_concurrency`, and the
+In a cluster, each limit is divided among the nodes (`shares/limit_shares.py`). A node may use its *allowance* of `max_concurrency`, and the
 rate tokens that it was granted. A grant is valid only for the groups that the node led when it got it. Each change of those groups starts a
 new *epoch*, and reservations from an earlier epoch are no longer claimed.
 """

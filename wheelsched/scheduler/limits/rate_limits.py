@@ -1,6 +1,6 @@
 """The ways in which a node enforces a queue's rate limit. A job takes a token when it is reserved, and returns it if it does not start.
 
-A single node fills its own bucket. A cluster node is granted its tokens by the coordinator (`remote/limit_shares.py`). In either case the
+A single node fills its own bucket. A cluster node is granted its tokens by the coordinator (`shares/limit_shares.py`). In either case the
 rate may be *strict*, which bounds when jobs actually start (`strict_rate.py`).
 """
 

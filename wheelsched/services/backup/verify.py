@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgpack
 import msgspec
 
+from wheelsched import format0
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import audit, cluster, events, keys, tenants
 from wheelsched.model.fan_out import decode_cancellation_row, decode_child_id, decode_parent_row
@@ -34,7 +35,6 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.signing import decode_signing
-from wheelsched.services import format0
 from wheelsched.services.backup.blob_copies import check_blobs, describe_absent
 from wheelsched.services.backup.blob_index import BlobIndex
 from wheelsched.services.backup.format import BackupGroupReader, BackupManifest, BackupUnusable, ManifestGroupEntry, read_manifest

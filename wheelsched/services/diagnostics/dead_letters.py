@@ -1,4 +1,4 @@
-"""Groups dead letters by their kind of work and their cause, as `services/failure_causes.py` defines them."""
+"""Groups dead letters by their kind of work and their cause, as `services/jobs/failure_causes.py` defines them."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.failure_causes import FailureCause
-from wheelsched.services.job_listing import SortKeyRange
-from wheelsched.services.jobs import JobService
-from wheelsched.services.privacy import has_task_outside
+from wheelsched.services.jobs.failure_causes import FailureCause
+from wheelsched.services.jobs.job_listing import SortKeyRange
+from wheelsched.services.jobs.privacy import has_task_outside
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobFilter
 

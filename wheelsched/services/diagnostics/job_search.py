@@ -24,8 +24,8 @@ from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import covers
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
-from wheelsched.services.job_listing import SortKeyRange
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.job_listing import SortKeyRange
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.result_types import JobFilter, JobRecord
 from wheelsched.store import Store
 

@@ -18,7 +18,7 @@ from wheelsched.model import events, keys
 from wheelsched.model.rows import JobState, place_of
 from wheelsched.model.states import FINAL
 from wheelsched.runtime.pacer import paced
-from wheelsched.services.jobs import SCANNED_MAX, JobService
+from wheelsched.services.jobs.service import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 

@@ -29,7 +29,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.parking.concurrency_caps import cap_name
 from wheelsched.services.diagnostics.data_time import DATA_AHEAD, DataTime
 from wheelsched.services.diagnostics.overview import HELD
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.queue_problems import SNOOZE_ERRORS, format_busy_hint, format_concurrency_limit, format_pause, format_rate_limit
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobRecord, QueueView

@@ -10,8 +10,8 @@ from wheelsched.api.codec.cursors import CursorCodec
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.bulk import BulkTally
-from wheelsched.services.bulk_bound import Mark
-from wheelsched.services.bulk_candidates import CancelTurn
+from wheelsched.services.jobs.bulk_bound import Mark
+from wheelsched.services.jobs.bulk_candidates import CancelTurn
 
 
 class Ledger(msgspec.Struct, array_like=True, frozen=True):

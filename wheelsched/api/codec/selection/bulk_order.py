@@ -16,7 +16,7 @@ from wheelsched.core.ids import partition_of
 from wheelsched.core.schemas.enums import BulkVerb
 from wheelsched.model import keys
 from wheelsched.node import Node
-from wheelsched.services.bulk_candidates import CancelTurn, Candidate
+from wheelsched.services.jobs.bulk_candidates import CancelTurn, Candidate
 
 # Long enough for a leader's clock to reach the next millisecond.
 _TICK_S: Final = 0.002

@@ -24,7 +24,7 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.services.bulk_preview import NAMES_SHOWN, SelectionSummary
+from wheelsched.services.jobs.bulk_preview import NAMES_SHOWN, SelectionSummary
 from wheelsched.services.result_types import JobFilter
 from wheelsched.services.tenants.auth import check_scope
 

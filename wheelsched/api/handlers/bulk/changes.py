@@ -30,8 +30,8 @@ from wheelsched.model.rows import is_final, status_of
 from wheelsched.model.states import FINAL, Status
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced_writes
-from wheelsched.services.bulk_candidates import Candidate
-from wheelsched.services.linked_jobs import JobChange
+from wheelsched.services.jobs.bulk_candidates import Candidate
+from wheelsched.services.jobs.linked_jobs import JobChange
 
 # The number of commands per proposal. Every replica applies them without yielding to its event loop.
 _COMMANDS_AT_ONCE: Final = 50

@@ -22,8 +22,8 @@ from wheelsched.model import keys
 from wheelsched.model.bulk import status_bits
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.services.bulk_candidates import Candidate
-from wheelsched.services.bulk_preview import SelectionSummary
+from wheelsched.services.jobs.bulk_candidates import Candidate
+from wheelsched.services.jobs.bulk_preview import SelectionSummary
 from wheelsched.services.result_types import JobFilter, JobRecord
 
 # How often a job is selected again because it changed just before its turn. After that it counts as refused.

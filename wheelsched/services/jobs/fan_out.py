@@ -13,7 +13,7 @@ from wheelsched.model import keys
 from wheelsched.model.fan_out import cancellations_prefix, child_key, decode_cancellation_row, decode_child_id, serial_in
 from wheelsched.model.rows import place_of
 from wheelsched.runtime.pacer import pace, paced
-from wheelsched.services.jobs import SCANNED_MAX, JobService
+from wheelsched.services.jobs.service import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows

@@ -10,8 +10,8 @@ keeps one of them, and the others receive it as a snapshot.
 Only node startup and `services/backup/verify.py` call into this package.
 """
 
-from wheelsched.services.format0.directory import convert_directory, finish_conversion, has_format_0
-from wheelsched.services.format0.replica_selection import answering_sources, settle_sources
-from wheelsched.services.format0.rows import check_row
+from wheelsched.format0.directory import convert_directory, finish_conversion, has_format_0
+from wheelsched.format0.replica_selection import answering_sources, settle_sources
+from wheelsched.format0.rows import check_row
 
 __all__ = ["answering_sources", "check_row", "convert_directory", "finish_conversion", "has_format_0", "settle_sources"]

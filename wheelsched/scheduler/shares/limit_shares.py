@@ -27,9 +27,10 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.limits.queue_limits import StartLimits
 from wheelsched.scheduler.limits.rate_limits import GrantedRate
-from wheelsched.scheduler.remote.limit_coordinator import LimitCoordinator, Name
-from wheelsched.scheduler.remote.limit_ledgers import TOKENS_AGAIN_MS
-from wheelsched.scheduler.remote.limit_messages import (
+from wheelsched.scheduler.remote.offers import RPC_ERRORS
+from wheelsched.scheduler.shares.limit_coordinator import LimitCoordinator, Name
+from wheelsched.scheduler.shares.limit_ledgers import TOKENS_AGAIN_MS
+from wheelsched.scheduler.shares.limit_messages import (
     DONE,
     TOKENS_MS,
     LimitUsageReport,
@@ -37,7 +38,6 @@ from wheelsched.scheduler.remote.limit_messages import (
     QueueLimitSharesResponse,
     QueueLimitUsage,
 )
-from wheelsched.scheduler.remote.offers import RPC_ERRORS
 
 RENEW_MS: Final = 1_000
 # A response takes only one round trip, so a request that takes this long is presumed lost and is repeated.

@@ -17,8 +17,8 @@ from wheelsched.model.rows import AttemptRow, GroupState, JobState, decode_attem
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
-from wheelsched.services.job_matching import is_regular_run
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.job_matching import is_regular_run
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.result_types import JobFilter, JobRecord
 from wheelsched.store import Store
 

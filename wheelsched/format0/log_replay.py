@@ -8,12 +8,12 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.engine import GroupStateMachine, Transaction
+from wheelsched.format0.rows import convert_definition, convert_queue, convert_spec, converted_serial
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Create, EntryPayload, PurgeFinishedJobs, PutQueue, PutSchedule
 from wheelsched.model.formats import OLDEST_REPLAYED
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, EntryKind, decode_change
-from wheelsched.services.format0.rows import convert_definition, convert_queue, convert_spec, converted_serial
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 

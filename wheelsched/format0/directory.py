@@ -19,12 +19,12 @@ import structlog
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.core.platforms import sync_directory
 from wheelsched.core.settings import StoreSettings
+from wheelsched.format0.log_replay import apply_tail
+from wheelsched.format0.replica_selection import Position, add_positions
+from wheelsched.format0.rows import convert_group
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, decode_configuration
-from wheelsched.services.format0.log_replay import apply_tail
-from wheelsched.services.format0.replica_selection import Position, add_positions
-from wheelsched.services.format0.rows import convert_group
 from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, StoreError
 from wheelsched.store.data_directory import DB_NAME, DataDirectory
 from wheelsched.store.format import add_directory_format

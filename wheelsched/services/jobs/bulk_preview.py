@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.model.rows import task_of
-from wheelsched.services.job_matching import is_upcoming_run
+from wheelsched.services.jobs.job_matching import is_upcoming_run
 from wheelsched.services.result_types import JobRecord
 
 NAMES_SHOWN: Final = 20

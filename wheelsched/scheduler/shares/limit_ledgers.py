@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from wheelsched.scheduler.limits.strict_rate import NEVER_STARTED, StrictTokenBucket
-from wheelsched.scheduler.remote.limit_messages import TOKENS_MS, QueueLimitUsage
+from wheelsched.scheduler.shares.limit_messages import TOKENS_MS, QueueLimitUsage
 
 # If a cap is too small for all nodes, the slots that cannot be divided equally rotate. Each node keeps them this long.
 TURN_MS: Final = 1_000

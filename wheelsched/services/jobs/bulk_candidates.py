@@ -13,7 +13,7 @@ from wheelsched.model.fan_out import is_waiting_parent, link_of
 from wheelsched.model.flows import is_flow, is_running_flow
 from wheelsched.model.rows import JobState, is_final, place_of
 from wheelsched.model.states import FINAL, Status
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 
 
 class CancelTurn(IntEnum):

@@ -11,7 +11,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.bulk import BulkTally, decode_tally, tally_key
 from wheelsched.model.commands import ChangeSelected, Reply
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 from wheelsched.store import Store
 
 TALLY: Final[Rpc[BulkTally]] = Rpc("bulk_tally", tuple[list[int], bytes], BulkTally, is_safe=True)

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.rows import task_of
-from wheelsched.services.error_summary import cause_pattern, mask_ids, type_pattern
+from wheelsched.services.jobs.error_summary import cause_pattern, mask_ids, type_pattern
 from wheelsched.services.result_types import JobRecord
 
 _PATH_LENGTH_MAX: Final = 100

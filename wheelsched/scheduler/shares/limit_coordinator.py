@@ -29,8 +29,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from wheelsched.scheduler.remote.limit_ledgers import QueueLimitLedger, StrictRateLedger
-from wheelsched.scheduler.remote.limit_messages import (
+from wheelsched.scheduler.shares.limit_ledgers import QueueLimitLedger, StrictRateLedger
+from wheelsched.scheduler.shares.limit_messages import (
     DONE,
     LATE,
     REPORT_ALL,

@@ -13,7 +13,7 @@ from wheelsched.core.errors import NotLeader
 from wheelsched.core.ids import group_of
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import is_final
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 
 WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], None, is_safe=True)
 

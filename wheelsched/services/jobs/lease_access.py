@@ -12,7 +12,7 @@ from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED
-from wheelsched.services.jobs import JobService
+from wheelsched.services.jobs.service import JobService
 
 LEASE_COVERS: Final[Rpc[bool]] = Rpc("lease_covers", tuple[str, tuple[bytes, int, int], bytes], bool, is_safe=True)
 LATEST_ATTEMPT: Final[Rpc[JobState]] = Rpc("latest_attempt", tuple[str, tuple[bytes, int, int]], JobState, is_safe=True)

@@ -43,10 +43,10 @@ from wheelsched.model.schedules import ChildCounts, SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.failure_causes import FailureCause
-from wheelsched.services.job_listing import NO_MATCH, JobScanner, SortKeyRange
-from wheelsched.services.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
-from wheelsched.services.privacy import ContentPrivacy, has_task_outside
+from wheelsched.services.jobs.failure_causes import FailureCause
+from wheelsched.services.jobs.job_listing import NO_MATCH, JobScanner, SortKeyRange
+from wheelsched.services.jobs.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
+from wheelsched.services.jobs.privacy import ContentPrivacy, has_task_outside
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache

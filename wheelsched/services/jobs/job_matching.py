@@ -10,9 +10,9 @@ from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
-from wheelsched.services.error_summary import error_summary, retry_summary
-from wheelsched.services.payload_search import payload_search
-from wheelsched.services.privacy import ContentPrivacy, has_task_outside
+from wheelsched.services.jobs.error_summary import error_summary, retry_summary
+from wheelsched.services.jobs.payload_search import payload_search
+from wheelsched.services.jobs.privacy import ContentPrivacy, has_task_outside
 from wheelsched.services.result_types import JobFilter, JobRecord
 
 

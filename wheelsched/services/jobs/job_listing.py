@@ -24,8 +24,8 @@ from wheelsched.model.states import FINAL, Status, TimingLane
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import QueueState
-from wheelsched.services.payload_search import PayloadSearch, payload_search
-from wheelsched.services.privacy import ContentPrivacy
+from wheelsched.services.jobs.payload_search import PayloadSearch, payload_search
+from wheelsched.services.jobs.privacy import ContentPrivacy
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache

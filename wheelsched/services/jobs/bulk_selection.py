@@ -29,11 +29,11 @@ from wheelsched.model.rows import JobState, place_of
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
-from wheelsched.services.bulk_bound import BulkBound, Mark
-from wheelsched.services.bulk_candidates import CancelTurn, Candidate, dependents
-from wheelsched.services.bulk_preview import SelectionSummary
-from wheelsched.services.job_listing import SortKeyRange
-from wheelsched.services.jobs import LIST_JOBS, JobService
+from wheelsched.services.jobs.bulk_bound import BulkBound, Mark
+from wheelsched.services.jobs.bulk_candidates import CancelTurn, Candidate, dependents
+from wheelsched.services.jobs.bulk_preview import SelectionSummary
+from wheelsched.services.jobs.job_listing import SortKeyRange
+from wheelsched.services.jobs.service import LIST_JOBS, JobService
 from wheelsched.services.result_types import JobFilter, JobRecord
 from wheelsched.store import Store
 

@@ -22,8 +22,8 @@ from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import covers
 from wheelsched.runtime.pacer import paced
-from wheelsched.services.jobs import JobService
-from wheelsched.services.privacy import has_task_outside
+from wheelsched.services.jobs.privacy import has_task_outside
+from wheelsched.services.jobs.service import JobService
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Store
 
