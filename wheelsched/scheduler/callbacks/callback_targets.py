@@ -336,7 +336,7 @@ class CallbackTargetLimiter:
         now_ms = target.called_at_ms = self._now_ms()
         if error:
             host.last_error, host.last_error_at_ms = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX], now_ms
-            target.error_count += 1
+            target.error_count += error_type not in ("blob-unavailable", "internal", "aborted")  # These say nothing about the target.
         elif endpoint is CircuitBreakerCallOutcome.SUCCESS:
             target.error_count = 0
         # A mistake in the file that replaces an expired secret must not kill the jobs that are waiting for it.
