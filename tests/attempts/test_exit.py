@@ -29,7 +29,7 @@ class Worker(generated.Worker):
     [
         (["release"], GRACE_S + 11, False, GRACE_S + 12, "QUEUED"),
         (["release"], math.inf, False, GRACE_S + 16, "RUNNING"),
-        (["release"], math.inf, True, GRACE_S + 16 + ABANDON_S_MAX, "RUNNING"),  # the open claim is abandoned first
+        (["release"], math.inf, True, GRACE_S + 16 + 2 * ABANDON_S_MAX, "RUNNING"),  # it also abandons its claim and reports its stop
         # An outcome is retried for one lease, to which a release adds nothing.
         (["snooze"], math.inf, False, LEASE_S + 1, "RUNNING"),
         (["success", "release"], math.inf, False, GRACE_S + LEASE_S + 1, "RUNNING"),

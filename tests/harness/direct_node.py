@@ -21,18 +21,7 @@ from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import (
-    AnyCommand,
-    Cancel,
-    CancelUnstarted,
-    Create,
-    DiscardJob,
-    Redrive,
-    ReleaseLease,
-    Reply,
-    RunNow,
-    UpdateJob,
-)
+from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
@@ -138,10 +127,9 @@ class DirectNode(TestNode):
             initial_backoff_ms=_ms(initial_backoff_s),
             max_backoff_ms=_ms(max_backoff_s),
             timeout_ms=_ms(timeout_s),
-            retention_ms=-1 if retention_s is None else _ms(retention_s),
-            dead_retention_ms=-1 if dead_retention_s is None else _ms(dead_retention_s),
             start_deadline_ms=-1 if start_deadline_s is None else _ms(start_deadline_s),
             labels=dict(labels or {}),
+            **{name: _ms(s) for name, s in (("retention_ms", retention_s), ("dead_retention_ms", dead_retention_s)) if s is not None},
         )
         return Create(
             keyed_job_id(self.tenant, key) if key else self.node.new_job_id(),
@@ -205,6 +193,8 @@ class DirectNode(TestNode):
         return _state(await self.propose(Cancel(_id(job), self.tenant)))
 
     async def cancel_unstarted(self, job: Job) -> JobState:
+        from wheelsched.model.commands import CancelUnstarted  # The simulators also import this file with earlier releases.
+
         return _state(await self.propose(CancelUnstarted(_id(job), self.tenant)))
 
     async def run_now(self, job: Job) -> JobState:

@@ -8,6 +8,8 @@ import sys
 import tempfile
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from datetime import UTC, datetime
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -16,13 +18,13 @@ from multidict import CIMultiDict
 from sqlalchemy import StaticPool, create_engine
 
 from wheelsched.cli.main import main as command_line
-from wheelsched.cli.shared import batch_requests
 from wheelsched.client import Client, NewJob, calls, transport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.outbox import Outbox, Relay
 
 OUTPUT = sys.stdout
+batch_requests = import_module(f"wheelsched.cli.{'shared.' if find_spec('wheelsched.cli.shared') else ''}batch_requests")
 
 
 def ask(event: dict[str, Any]) -> Any:
