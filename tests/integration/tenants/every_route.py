@@ -65,6 +65,7 @@ def bodies_of(team):
         "ClaimRequest": [completions | {"max": 10}],
         "ClaimMany": [completions | {"queues": [queue], "max": 10} for queue in QUEUES],
         "ClaimAbandonment": [{"claim_id": "0" * 16}],
+        "WorkerStop": [{"worker": "theirs"}],
         "Heartbeat": [{"progress": 1, "log": log}],
         "HeartbeatBatch": [{"heartbeats": [{"token": lease, "progress": 1, "log": log} for lease in team.leases]}],
         "AcknowledgementBatch": [{"acknowledgements": [{"token": lease} for lease in team.leases], **completions}],
