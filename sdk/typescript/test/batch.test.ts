@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { type ActiveJob, type BatchHandler, batch, byName, Client, FatalError, type Handler, RetryError, Worker } from "wheelsched";
 import { problem, until } from "./fake-node.js";
 import { work } from "./fake-work.js";
@@ -90,6 +91,30 @@ test("cancelling one job, or losing its lease, does not abort its batch", async 
     await worker.close();
     assert.deepEqual([completions.get("0")?.outcome, completions.get("1")?.result], [news.status === 200 ? "cancelled" : undefined, false]);
   }
+});
+
+test("a job that is cancelled while it waits for its batch or its turn does not reach the handler", async (t) => {
+  for (const redelivered of [false, true]) {
+    const seen: unknown[] = [];
+    const record: BatchHandler<number> = async (jobs) => {
+      seen.push(...jobs.map((job) => job.payload));
+      await sleep(60);
+    };
+    const jobs = jobsOf(0, 1).map((job) => ({ ...job, redelivered }));
+    const beat = ({ token }: { token: string }) => ({ status: 200, cancel_requested: token === "1" });
+    const { outcomes } = await work(t, jobs, batch(record, { maxSize: 10, maxWaitS: 0.06 }) as Handler, {
+      leaseS: 600,
+      intercept: ({ body }) => body?.heartbeats && { body: { results: body.heartbeats.map(beat) } },
+    });
+    assert.deepEqual([kinds(await outcomes()), seen], [["succeeded", "cancelled"], [0]]);
+  }
+});
+
+test("a batch runs although no node answers its heartbeat", async (t) => {
+  const handler = batch(() => {}, { maxSize: 10, maxWaitS: 0.06 });
+  const { outcomes, requests } = await work(t, jobsOf(0, 1), handler, { leaseS: 600, intercept: ({ body }) => body?.heartbeats && "hang" });
+  assert.deepEqual(kinds(await outcomes()), ["succeeded", "succeeded"]);
+  assert.equal(requests.filter(({ body }) => body?.heartbeats).length, 1);
 });
 
 test("a batch that can no longer grow runs at once", { timeout: 50_000 }, async (t) => {

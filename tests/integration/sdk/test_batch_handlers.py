@@ -8,13 +8,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from wheelsched.client import Codec, NewJob
+from wheelsched.client import AsyncClient, Codec, NewJob
 from wheelsched.testing import open_test_node, perform, perform_batch
 from wheelsched.worker import App, Fatal, Job, Retry, current_job
 
 pytestmark = pytest.mark.blocking_allowed
 
 WAIT_S = 60
+STALE_S = 0.06  # A job that has waited this long is checked before it runs.
 ONCE = {"max_attempts": 1}
 KINDS = pytest.mark.parametrize("is_async", [True, False], ids=["coroutine", "thread"])
 
@@ -182,15 +183,47 @@ async def test_stopping_one_job_does_not_interrupt_its_batch(node, sign):
 @pytest.mark.slow
 async def test_a_job_that_is_cancelled_while_its_batch_gathers_never_reaches_the_handler(node):
     app, seen = new_app(), []
-    register(app, True, lambda jobs: seen.extend(job.payload for job in jobs), max_size=10)
-    jobs = await enqueue(node, ["victim", "other"])
+    register(app, True, lambda jobs: seen.extend(job.payload for job in jobs), max_size=3)
+    jobs = list(await enqueue(node, ["victim", "other"]))
     async with working(app, node):
         await until(lambda: app.statistics().running == 2)
         await node.client.jobs.cancel(jobs[0].job_id)
-        for attempt in app._runner._attempts._by_token.values():
-            attempt.job.progress(1)
-        await until(lambda: app.statistics().cancelled == 1)
-    assert seen == ["other"] and await states(node, jobs) == [("CANCELLED", 1), ("SUCCEEDED", 1)]
+        await asyncio.sleep(STALE_S)
+        jobs += await enqueue(node, ["last"])
+        await until(lambda: reported(app) == 3)
+    assert seen == ["other", "last"] and await states(node, jobs) == [("CANCELLED", 1), ("SUCCEEDED", 1), ("SUCCEEDED", 1)]
+
+
+@pytest.mark.slow
+async def test_a_job_that_is_cancelled_while_it_waits_to_run_alone_does_not_run(node):
+    app, seen = new_app(), []
+
+    @app.batch("q", max_size=2, max_wait_s=60)
+    async def handler(jobs):
+        if len(jobs) > 1:
+            raise ValueError("each must run alone")
+        seen.append(jobs[0].job_id)
+        await node.client.jobs.cancel(next(job.job_id for job in created if job.job_id not in seen))
+        await asyncio.sleep(STALE_S)
+
+    created = await enqueue(node, [1, 2])
+    await work_until_reported(app, node, 2)
+    assert len(seen) == 1 and sorted(await states(node, created)) == [("CANCELLED", 1), ("SUCCEEDED", 1)]
+
+
+@pytest.mark.slow
+async def test_a_batch_runs_although_no_node_answers_its_heartbeat(node, monkeypatch):
+    app, asked = new_app(), []
+
+    async def hang(_client, heartbeats):
+        asked.append(len(list(heartbeats)))
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(AsyncClient, "heartbeat_many", hang)
+    register(app, True, lambda jobs: None, max_size=10, max_wait_s=STALE_S)
+    jobs = await enqueue(node, [1, 2])
+    await work_until_reported(app, node, 2)
+    assert asked == [2] and await states(node, jobs) == [("SUCCEEDED", 1)] * 2
 
 
 @pytest.mark.parametrize("change", [App.stop, App.pause, lambda app: setattr(app, "slots", 2)], ids=["stop", "pause", "lower"])

@@ -5,13 +5,15 @@ To the rest of the worker, each is an ordinary attempt with a slow handler. A jo
 - If a shared call raises or times out, each of its jobs is run again alone, one after the other.
 - A job that has too little time left for that is released, which uses no attempt.
 - A job that was handed out before always runs alone, because it may be the one that made a call hang or its worker crash.
+
+A job that has waited gets a heartbeat just before the handler does, so that it does not run if it was cancelled meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -38,6 +40,8 @@ log = structlog.get_logger("wheelsched.worker")
 # The shares of its remaining time that a job may spend waiting for its batch to fill, and waiting for its turn to run alone.
 _GATHER_SHARE: Final = 0.25
 _TURN_SHARE: Final = 0.5
+# A job that has waited for less needs no heartbeat. That spares the batches of a backlog, which fill at once.
+_FRESH_MS: Final = 50
 # The scope of an attempt that is in no call. It has no job, so it never owns anything.
 _NO_SCOPE: Final = Scope()
 
@@ -132,10 +136,17 @@ class Batches:
     """The starter of batch handlers. It calls them through `starters`.
 
     `room_of` returns how many of a queue's jobs the worker can hold at once. A batch that has this many does not wait for more.
+    `check_leases` asks a node about the given lease tokens, and tells the attempts that must stop.
     """
 
-    def __init__(self, starters: Mapping[Kind, Starter], room_of: Callable[[str], int]) -> None:
+    def __init__(
+        self,
+        starters: Mapping[Kind, Starter],
+        room_of: Callable[[str], int],
+        check_leases: Callable[[Sequence[str]], Awaitable[None]] | None = None,
+    ) -> None:
         self._starters = starters
+        self._check_leases = check_leases
         self._room_of = room_of
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
@@ -193,7 +204,7 @@ class Batches:
         run.add_done_callback(self._runs.discard)
 
     async def _run(self, task: BatchTask, members: list[_Member], *, runs_alone: bool) -> None:
-        members = [member for member in members if _may_start(member)]
+        members = await self._still_wanted(members)
         if len(members) > 1 and not runs_alone:
             if await self._call_together(task, members):
                 return
@@ -202,8 +213,16 @@ class Batches:
         for member in members:
             if mono_ms() > member.after_share_ms(_TURN_SHARE):
                 member.dismiss()
-            elif _may_start(member):
+            elif await self._still_wanted([member]):
                 await self._call_alone(task, member)
+
+    async def _still_wanted(self, members: Sequence[_Member]) -> list[_Member]:
+        """Return the attempts that may start, and end the others."""
+        fresh_from_ms = mono_ms() - _FRESH_MS
+        tokens = [member.job.lease_token for member in members if member.is_pending and member.since_ms <= fresh_from_ms]
+        if tokens and self._check_leases is not None:
+            await self._check_leases(tokens)
+        return [member for member in members if _may_start(member)]
 
     async def _call_together(self, task: BatchTask, members: Sequence[_Member]) -> bool:
         """Call the handler with all the jobs, and end their attempts. If the call fails, end none and return False."""

@@ -191,7 +191,7 @@ class Runner:
         try:
             hooks = with_flask_context(self._hooks)  # A start hook may have pushed that context.
             self._starters |= {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks)}
-            self._starters[Kind.BATCH] = self._batches = Batches(self._starters, self._room_of)
+            self._starters[Kind.BATCH] = self._batches = Batches(self._starters, self._room_of, self._attempts.check_leases)
             self._capacity.update()
             self.leftovers.begin()
             with (

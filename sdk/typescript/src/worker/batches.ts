@@ -6,6 +6,8 @@
  * - If a shared call throws or times out, each of its jobs is run again alone, one after the other.
  * - A job that has too little time left for that is released, which uses no attempt.
  * - A job that was handed out before always runs alone, because it may be the one that made a call hang or its worker crash.
+ *
+ * A job that has waited gets a heartbeat just before the handler does, so that it does not run if it was cancelled meanwhile.
  */
 
 import { setMaxListeners } from "node:events";
@@ -18,12 +20,16 @@ import { Snooze, StoppedError, type StopReason } from "./outcomes.js";
 // The shares of its remaining time that a job may spend waiting for its batch to fill, and waiting for its turn to run alone.
 const GATHER_SHARE = 0.25;
 const TURN_SHARE = 0.5;
+// A job that has waited for less needs no heartbeat. That spares the batches of a backlog, which fill at once.
+const FRESH_MS = 50;
 
 export interface BatchOwner {
   /** Returns how many jobs the worker can hold at once. A batch that has this many does not wait for more. */
   room(): number;
   /** Calls `action` as the worker calls a handler. */
   call<Result>(action: () => Promise<Result>): Promise<Result>;
+  /** Asks a node about the attempts' leases, and stops those that must not run. It never rejects. */
+  checkLeases(attempts: readonly Attempt[]): Promise<void>;
   onBatchFailed(jobs: readonly BatchJob[], error: unknown): void;
 }
 
@@ -132,7 +138,7 @@ export class Batches {
   }
 
   async #run({ definition, runsAlone, members: gathered }: Gathering): Promise<void> {
-    const members = gathered.filter((member) => member.mayStart());
+    const members = await this.#stillWanted(gathered);
     if (members.length > 1 && !runsAlone) {
       if (await this.#callTogether(definition, members)) return;
     } else {
@@ -141,8 +147,16 @@ export class Batches {
     }
     for (const member of members) {
       if (performance.now() > member.afterShareMs(TURN_SHARE)) member.dismiss();
-      else if (member.mayStart()) await this.#callAlone(definition, member);
+      else if ((await this.#stillWanted([member])).length > 0) await this.#callAlone(definition, member);
     }
+  }
+
+  /** Returns the attempts that may start, and ends the others. */
+  async #stillWanted(members: readonly Member[]): Promise<Member[]> {
+    const freshFromMs = performance.now() - FRESH_MS;
+    const stale = members.filter((member) => member.isPending && member.sinceMs <= freshFromMs);
+    if (stale.length > 0) await this.#owner.checkLeases(stale.map((member) => member.attempt));
+    return members.filter((member) => member.mayStart());
   }
 
   /** Calls the handler with all the jobs, and ends their attempts. If the call fails, ends none and returns false. */
