@@ -34,13 +34,10 @@ def call_on_commit(function: Callable[[], object], *, using: str | None) -> None
     transaction.on_commit(function, using=using or choose_database(preferred=DEFAULT_DB_ALIAS))
 
 
-def reject_transaction(method: str, remedy: str) -> None:
-    """Raise if the application has a transaction, which the job that `method` enqueues at once would not wait for."""
+def reject_transaction(method: str, risk: str, remedy: str) -> None:
+    """Raise if the application has a transaction, which `method` would not wait for."""
     if (alias := _find_transaction()) is not None:
-        raise transaction.TransactionManagementError(
-            f"{method} was called in a transaction of the database {alias!r}, so its job could run before the commit or after a rollback; "
-            f"{remedy}"
-        )
+        raise transaction.TransactionManagementError(f"{method} was called in a transaction of the database {alias!r}, so {risk}; {remedy}")
 
 
 def own_atomic_block(connection: Any) -> Any:

@@ -149,6 +149,15 @@ class Transactions(WithNode, TransactionTestCase):
                 get_client().jobs.create_many([ship.new(3)])
         self.node.assert_created(ship, count=4)
 
+    def test_a_job_cannot_be_cancelled_by_a_transaction_that_may_roll_back(self):
+        ship.options(job_key="k", delay_s=60).delay(1)
+        with rolled_back("default"):
+            self.assertRaisesRegex(transaction.TransactionManagementError, "rollback.*on_commit", ship.task.cancel_blocking, job_key="k")
+        self.node.assert_created(ship, status="SCHEDULED")
+        with transaction.atomic():
+            transaction.on_commit(lambda: ship.task.cancel_blocking(job_key="k"))
+        self.node.assert_created(ship, status="CANCELLED")
+
     def test_without_autocommit_a_job_can_be_enqueued_at_once_only_after_the_commit(self):
         transaction.set_autocommit(False)
         try:

@@ -64,8 +64,10 @@ _MESSAGE_LENGTH_MAX: Final = 1_000
 # `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
 call_on_commit: Callable[..., None] | None = None
-# It also sets this, which takes a method's name and the remedy, and raises inside the application's transaction.
-reject_transaction: Callable[[str, str], None] | None = None
+# It also sets this, which takes a method's name, the risk and the remedy, and raises inside the application's transaction.
+reject_transaction: Callable[[str, str, str], None] | None = None
+_RUNS_EARLY: Final = "its job could run before the commit or after a rollback"
+_CANCEL_ON_COMMIT: Final = "cancel from transaction.on_commit. To move a job, enqueue its successor with on_conflict='replace' instead"
 _USE_ON_COMMIT: Final = (
     "use {}_on_commit. If you need the job's id, enqueue from transaction.on_commit, and if it must not wait, use client.jobs.create"
 )
@@ -344,12 +346,12 @@ class Task(Generic[R, P]):
     def fan_out_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> BlockingFanOut:
         """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
         if reject_transaction is not None:
-            reject_transaction("fan_out_blocking", "fan out from transaction.on_commit, or in a job from delay_on_commit")
+            reject_transaction("fan_out_blocking", _RUNS_EARLY, "fan out from transaction.on_commit, or in a job from delay_on_commit")
         return BlockingFanOut(TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=True))
 
     def _require_no_transaction(self, method: str, verb: str) -> None:
         if reject_transaction is not None:
-            reject_transaction(f"{method} of task {self._title!r}", _USE_ON_COMMIT.format(verb))
+            reject_transaction(f"{method} of task {self._title!r}", _RUNS_EARLY, _USE_ON_COMMIT.format(verb))
 
     def _creating(self, new: NewJob) -> Call[client.Job]:
         return lambda client: self._producer.create(client, new)
@@ -379,6 +381,8 @@ class Task(Generic[R, P]):
 
     def cancel_blocking(self, *, job_key: str) -> int:
         """Cancel this task's unfinished jobs that have the given `job_key`, like `cancel`, in synchronous code."""
+        if reject_transaction is not None:
+            reject_transaction(f"cancel_blocking of task {self._title!r}", "a rollback would not bring its jobs back", _CANCEL_ON_COMMIT)
         return self._producer.call_blocking("cancel", lambda client: self._cancel(client, job_key))
 
     async def _cancel(self, client: AsyncClient, job_key: str) -> int:
