@@ -43,11 +43,15 @@ def is_outage(result: object) -> bool:
 
 
 class OutageState:
-    """What all the enqueues of one transport know about its nodes. Times are on the monotonic clock."""
+    """What all the enqueues of one transport know about its nodes. Times are on the monotonic clock.
 
-    __slots__ = ("failed_at_s", "logged_at_s", "stored_at_s")
+    A worker's own node is routinely missing while that worker starts, so a wait for it is logged only after half of the deadline.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("failed_at_s", "is_own_node", "logged_at_s", "stored_at_s")
+
+    def __init__(self, *, is_own_node: bool = False) -> None:
+        self.is_own_node = is_own_node
         self.failed_at_s = self.logged_at_s = self.stored_at_s = -math.inf
 
     def new_deadline(self, timeout_s: float, waits: bool = True) -> EnqueueDeadline:
@@ -95,7 +99,8 @@ class EnqueueDeadline(msgspec.Struct, gc=False):
         spare_s = min(self.until_s - now_s, self.timeout_s - self.paused_s) - last_try_s
         if spare_s < 0.001:
             return None
-        if self.waits and self.failure_count >= _FAILURES_BEFORE_WARNING and now_s >= state.logged_at_s + self.timeout_s:
+        is_routine = self.failure_count < _FAILURES_BEFORE_WARNING or (state.is_own_node and spare_s + last_try_s > self.timeout_s / 2)
+        if self.waits and not is_routine and now_s >= state.logged_at_s + self.timeout_s:
             state.logged_at_s = now_s
             log.warning("enqueueing waits up to %g s for a node: %s", self.timeout_s, error.detail)
         wait_s = min(wait_s, spare_s)

@@ -212,7 +212,7 @@ class Transport(ABC):
         self.retries = RETRIES_DEFAULT if retries is None else retries
         self.waits_for_outage = retries is None
         self.enqueue_timeout_s = enqueue_timeout_s
-        self.outage = OutageState()
+        self.outage = OutageState(is_own_node=data_dir is not None)
         self.backoff = backoff
         self._rng: _Random = rng or Random()
         self._has_fallback = len(self._addresses) > 1

@@ -18,6 +18,8 @@ export class OutageState {
   failedAtMs = Number.NEGATIVE_INFINITY;
   storedAtMs = Number.NEGATIVE_INFINITY;
   warnedAtMs = Number.NEGATIVE_INFINITY;
+  /** A worker's own node is routinely missing while that worker starts, so a wait for it is reported only after half of the deadline. */
+  isOwnNode = false;
 
   /** @param waits Whether an outage is retried until the deadline, however many tries that takes. */
   constructor(
@@ -56,7 +58,8 @@ export class EnqueueDeadline {
     }
     const spareMs = this.untilMs - nowMs - Math.min(LAST_TRY_MS, state.timeoutMs / 4);
     if (spareMs < 1) return undefined;
-    if (state.waits && this.#failureCount >= FAILURES_BEFORE_WARNING && nowMs >= state.warnedAtMs + state.timeoutMs) {
+    const isRoutine = this.#failureCount < FAILURES_BEFORE_WARNING || (state.isOwnNode && this.untilMs - nowMs > state.timeoutMs / 2);
+    if (state.waits && !isRoutine && nowMs >= state.warnedAtMs + state.timeoutMs) {
       state.warnedAtMs = nowMs;
       process.emitWarning(`enqueueing waits up to ${state.timeoutMs / 1000} s for a node: ${error.message}`, "WheelschedWarning");
     }

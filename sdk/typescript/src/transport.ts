@@ -121,6 +121,7 @@ export class Transport {
     this.#access = new Access(options);
     const dataDir = this.#access.addresses[0]?.dataDir;
     if (dataDir) this.options = { ...this.options, dataDir }; // The process may change its working directory.
+    this.#outage.isOwnNode = dataDir !== undefined;
     this.#connections = new Connections(this.#access);
     this.#index = Math.floor(Math.random() * this.#access.addresses.length);
     // The options may hold a token, which must not show when a client is logged.

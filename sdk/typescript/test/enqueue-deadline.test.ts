@@ -1,6 +1,9 @@
 /** One deadline limits an enqueue, whatever the node does. */
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { test } from "node:test";
 import { Client, OutcomeUnknownError, QuotaExceededError, UnavailableError } from "wheelsched";
 import { clientOf, fakeNode, problem, type Reply } from "./fake-node.js";
@@ -16,6 +19,18 @@ test("an outage that outlasts the retries of other requests is waited for, with 
   assert.deepEqual(
     mock.calls.map((call) => String(call.arguments[0]).split(":")[0]),
     ["enqueueing waits up to 30 s for a node"],
+  );
+});
+
+test("a worker's own node gets half of the deadline to start before the warning", async (t) => {
+  const [beganAtMs, warnedAtMs] = [performance.now(), [] as number[]];
+  t.mock.method(process, "emitWarning", () => warnedAtMs.push(performance.now() - beganAtMs));
+  const dataDir = join(tmpdir(), randomUUID());
+  const { jobs } = new Client({ dataDir, enqueueTimeoutS: 1, backoff: { initialS: 0.01, capS: 0.01 } });
+  await assert.rejects(jobs.create("q", 1), /does not exist/);
+  assert.deepEqual(
+    warnedAtMs.filter((atMs) => atMs < 500),
+    [],
   );
 });
 

@@ -67,6 +67,15 @@ def test_a_node_that_stays_down_is_tried_until_the_deadline_with_one_warning(ref
     assert caplog.text.count("enqueueing waits up to 30 s for a node: cannot connect") == 1
 
 
+@pytest.mark.linux
+def test_a_workers_own_node_gets_time_to_start_before_the_warning(tmp_path, clock, monkeypatch):
+    warned_at_s = []
+    monkeypatch.setattr(enqueue_deadline.log, "warning", lambda *_: warned_at_s.append(clock.now_s))
+    with Client(data_dir=tmp_path / "jobs") as client, pytest.raises(Unavailable, match="does not exist"):
+        client.jobs.create("mail")
+    assert len(warned_at_s) == 1 and warned_at_s[0] >= 15
+
+
 def test_a_frozen_clock_does_not_make_the_wait_endless(refusing_url, clock, monkeypatch):
     monkeypatch.setattr(enqueue_deadline, "time", SimpleNamespace(monotonic=lambda: 1e9))
     with Client(refusing_url) as client, pytest.raises(Unavailable):
