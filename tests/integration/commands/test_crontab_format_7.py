@@ -1,6 +1,7 @@
 """Timeouts above seven days need format 8, because a leader of 0.9.0 rejects them. A crontab must still work on format 7."""
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
 from wheelsched.core.limits import TIMEOUT_S_LONG
@@ -27,8 +28,10 @@ async def test_a_crontab_can_be_edited_on_format_7_and_loses_its_limit_after_the
         text = "@yearly echo a\n@yearly -s echo b\n@yearly echo c\n"
         if release:
             await CrontabMachine(node, tmp_path / "old", release).start(text)
-        machine = await CrontabMachine(node, tmp_path / "new").start(text)
-        await machine.edit(text.replace("echo c", "echo d"))
+        with capture_logs() as events:
+            machine = await CrontabMachine(node, tmp_path / "new").start(text)
+            await machine.edit(text.replace("echo c", "echo d"))
+        assert [event for event in events if event["log_level"] == "warning"] == []
         first, _, last = await node.client.schedules.list()
         assert last.name.startswith("echo-d-")
         await node.client.schedules.set(first.name, timeout_s=7200)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from random import Random
@@ -36,12 +37,14 @@ log = structlog.get_logger("wheelsched.worker")
 APP_LABEL: Final = "wheelsched.app"
 # Longer than a rolling deployment usually takes, so that the old version's workers are gone before they would restore anything.
 CHECK_INTERVAL_S: Final = 300.0
+_REMINDER_S: Final = 300.0
 _PAGE_SIZE: Final = 500
 # A starting worker looks no further, because a tenant may have millions of schedules. The deploy step reads them all.
 _PAGES_AT_START_MAX: Final = 4
 _READS_AT_ONCE: Final = 20
 _DEFINITION_FIELDS: Final = ("queue", "payload_raw", "tasks_raw", *(name for name in ScheduleOptions.__annotations__ if name != "tasks"))
 _BACKOFF: Final = Backoff(initial_s=0.2, cap_s=1.0)
+_TEMPORARY: Final = (Unavailable, OutcomeUnknown, QuotaExceeded)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,7 +203,8 @@ async def _store(
         elif before is not None and (fields := _changed_fields(before, result)):
             log.warning("schedule_overwritten", schedule=schedule.name, fields=fields)
     for schedule, error in failed:
-        log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
+        if not isinstance(error, _TEMPORARY):
+            log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
     return failed
 
 
@@ -239,14 +243,22 @@ def _changed_fields(before: Schedule, after: Schedule) -> list[str]:
 
 
 async def _store_patiently(client: AsyncClient, schedules: Sequence[NewSchedule]) -> None:
+    """Store the schedules, however long an outage, a hold, a quota or an old data format lasts. Warn of that once in each interval."""
     failures, rng = 0, Random()
+    warned_at_s: dict[tuple[str, str, int | None], float] = {}
     while schedules and (failed := await _store(client, schedules, keep_edits=True)):
-        for _, error in failed:
-            if not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
+        for schedule, error in failed:
+            if not isinstance(error, _TEMPORARY):
                 raise error
+            cause = (schedule.name, error.code, error.required_format)
+            if cause not in warned_at_s or time.monotonic() >= warned_at_s[cause] + _REMINDER_S:
+                warned_at_s[cause] = time.monotonic()
+                log.warning("schedule_postponed", schedule=schedule.name, why=error.detail)
         schedules = [schedule for schedule, _ in failed]
         failures += 1
         await asyncio.sleep(_BACKOFF.wait_s(failures, rng))
+    if failures:
+        log.info("postponed_schedules_stored")
 
 
 async def _review(client: AsyncClient, served: Sequence[Task[Any]], policy: SchedulePolicy, *, pages_max: int | None) -> _Review:
