@@ -146,6 +146,19 @@ def test_jobs_and_a_producer_survive_the_death_of_the_node_and_of_each_worker(ma
     assert all(token not in worker.log.read_text() for worker in workers)
 
 
+def test_a_node_that_hangs_is_killed_and_restarted(machine):
+    impatient = "from wheelsched.worker import own_node\nown_node._PROBE_S, own_node._FAILED_PROBES_MAX = 0.5, 4\n"
+    (machine.folder / "tasks.py").write_text(TASKS + impatient)
+    worker = machine.start_worker()
+    machine.wait_for(worker, "worker_started")
+    with machine.client() as client:
+        kept = client.jobs.create("later", 1)
+        os.kill((node := machine.node()).pid, signal.SIGSTOP)
+        machine.wait_for(worker, "node_frozen")
+        wait_gone(node)
+        assert echo(client, "again") == "again" and client.jobs.get(kept.job_id).payload == 1
+
+
 async def test_the_node_is_private_stops_last_and_its_directory_grows_into_a_cluster(machine):
     machine.data_dir.mkdir(mode=0o755)
     worker = machine.start_worker()

@@ -29,3 +29,15 @@ def is_listening(data_dir: str) -> bool:
     with suppress(OSError), connect_to_data_dir(data_dir, 0):
         return True
     return False
+
+
+def is_silent(data_dir: str, timeout_s: float) -> bool:
+    """Return whether a node has the socket open, but leaves a probe unanswered. One that is not listening yet is not silent."""
+    try:
+        with connect_to_data_dir(data_dir, timeout_s) as connected:
+            connected.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            while connected.recv(4096):
+                pass
+    except OSError as error:  # With `BlockingIOError`, the queue of connections that it has not accepted is full.
+        return isinstance(error, TimeoutError | BlockingIOError)
+    return False

@@ -2,6 +2,7 @@
 
 Every worker on the directory watches the node's lock, and starts a node as its child when the lock is free. If two do so at once, the
 child that does not get the lock exits. A node ends with the worker that started it, and another worker then starts the next.
+A worker kills its own child if that hangs.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.client.node_socket import is_listening
+from wheelsched.client.node_socket import is_listening, is_silent
 from wheelsched.core.data_dirs import (
     DATA_DIR_VARIABLE,
     EXIT_NOT_NEEDED,
@@ -43,6 +44,9 @@ _POLL_S: Final = 0.25
 _QUICK_POLL_S: Final = 0.02
 _RESTART_DELAY_S_MAX: Final = 10.0
 _SLOW_START_S: Final = 15.0
+# A node is killed after 30 s of silence, as under systemd. Probes are counted, so that a suspension of the machine is not blamed on it.
+_PROBE_S: Final = 5.0
+_FAILED_PROBES_MAX: Final = 6
 
 _supervised: Final[set[str]] = set()
 
@@ -110,6 +114,8 @@ class _NodeSupervisor:
         # A service manager's notifications are the worker's.
         self._environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._stopping = threading.Event()
+        self._probed_at_s = time.monotonic()
+        self._failed_probe_count = 0
         self._thread = threading.Thread(target=self._watch, name="wheelsched node watch", daemon=True)
         owner = Path(data_dir, LOCK_FILE).read_text(encoding="ascii").strip()
         self._pid = int(owner) if owner.isdecimal() and not self._is_lock_free() and int(owner) in system.children(os.getpid()) else None
@@ -146,6 +152,7 @@ class _NodeSupervisor:
             try:
                 if (code := self._take_exit_code()) is None:
                     self._start_if_needed()
+                    self._kill_if_frozen()
                     if delay_s > _POLL_S and is_listening(self._data_dir):
                         delay_s = _POLL_S
                     continue
@@ -157,13 +164,23 @@ class _NodeSupervisor:
             self._stopping.wait(delay_s - _POLL_S)
             delay_s = min(2 * delay_s, _RESTART_DELAY_S_MAX)
 
+    def _kill_if_frozen(self) -> None:
+        """Probe the child if that is due, and kill it if it has missed too many probes in a row."""
+        if self._pid is None or time.monotonic() < self._probed_at_s + _PROBE_S:
+            return
+        self._probed_at_s = time.monotonic()
+        self._failed_probe_count = self._failed_probe_count + 1 if is_silent(self._data_dir, _PROBE_S) else 0
+        if self._failed_probe_count == _FAILED_PROBES_MAX:
+            log.error("node_frozen", data_dir=self._data_dir, pid=self._pid, silent_s=_FAILED_PROBES_MAX * _PROBE_S)
+            os.kill(self._pid, system.KILL_SIGNAL)
+
     def _start_if_needed(self) -> None:
         if self._pid is None and self._is_lock_free():
             # In a session of its own, the node does not get the terminal's Ctrl-C, and serves the worker until that has finished.
             process = subprocess.Popen(
                 self._command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=self._environment, start_new_session=True
             )
-            self._pid = process.pid
+            self._pid, self._failed_probe_count = process.pid, 0
             process.returncode = 0  # This keeps `subprocess` from collecting the exit code.
 
     def _take_exit_code(self) -> int | None:
