@@ -273,10 +273,7 @@ def _path(name: str) -> str:
 
 
 class Schedules:
-    """Create, inspect and run schedules. Available as `client.schedules`.
-
-    Storing a schedule logs its `warnings` to `wheelsched.client.schedules`, once for each kind in a process.
-    """
+    """Create, inspect and run schedules. Available as `client.schedules`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
