@@ -79,6 +79,8 @@ class TrustedTime:
         self._has_begun = saved is not None
         self._record = _Record(clock.wall_ms()) if saved is None else msgspec.msgpack.decode(saved, type=_Record)
         self._mono_ms = self._saved_at_mono_ms = clock.mono_ms()
+        self._earlier_unseen_step_ms = self._record.history.unseen_step_uptime_ms
+        self._is_first_reading = True
 
     def now_ms(self) -> int:
         """Return the trusted time. It is above the wall time only if that clock is behind."""
@@ -101,6 +103,9 @@ class TrustedTime:
         step_ms = wall_ms - record.wall_ms - elapsed_ms
         record.wall_ms = wall_ms
         record.uptime_ms += elapsed_ms
+        if self._is_first_reading:
+            self._is_first_reading = False
+            record.history.add_downtime(wall_ms, record.uptime_ms)
         has_stepped = record.history.add(wall_ms, record.uptime_ms)
         if self._has_begun and not record.steps and abs(step_ms) <= STEP_MS_MAX:
             return 0
@@ -116,6 +121,16 @@ class TrustedTime:
             return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=not is_behind, spans=spans)
         from_ms = next((step.leap_from_ms for step in record.steps if step.leap_from_ms is not None), None)
         return None if from_ms is None else Leap(from_ms, record.highest_wall_ms)
+
+    def spans_for_cluster(self, *, was_idle: bool) -> tuple[WrongSpan, ...]:
+        """Return those spans of a corrected leap that also hold for the stamps of other nodes.
+
+        They may have stamped entries while this one was down. If the clock went back then, the spans before that would date those entries
+        too early. `was_idle` says that no entry was written during the latest downtime.
+        """
+        record = self._record
+        from_uptime_ms = self._earlier_unseen_step_ms if was_idle else record.history.unseen_step_uptime_ms
+        return record.history.spans_ahead(record.wall_ms, record.uptime_ms, from_uptime_ms)
 
     def forget_leap(self) -> None:
         """Forget the leap that `leap` returns. This does not change the trusted time."""

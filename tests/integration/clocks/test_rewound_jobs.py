@@ -1,10 +1,12 @@
 """What a rewind does to jobs, settings and the event feed."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, MINUTE_MS, YEAR_MS, open_site
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.services.events import maintenance
 
@@ -213,3 +215,58 @@ async def test_a_jobs_own_retention_counts_from_its_corrected_end():
         assert (await site.job(job_id))["status"] == "CANCELLED"
         await asyncio.sleep(200)
         assert (await site.call("GET", "/v1/jobs"))["jobs"] == []
+
+
+async def rewind_through(site, node_id):
+    """Correct the clocks, and have this node begin the rewind of every group, as if it had led them all."""
+    others = [node.face_now for node in site.cluster.up() if node.node_id != node_id]
+    for face in others:
+        face.rewinds._begin_explained = lambda *_, **__: None
+    await site.set_clocks(0)
+
+    def transfer_until_begun():
+        site.cluster.face(node_id).rewinds.before_entries(site.now_ms)  # as a request would, which leaves no time to ask the others
+        for face, group in [(other, group) for other in others for group in other.rewinds._led_ahead(MINUTE_MS)]:
+            with suppress(InvalidRequest):  # a transfer is already in progress
+                face.replicas.transfer(group, node_id)
+        return all(state.time_ms <= site.now_ms + 1_000 for state in site.states())
+
+    await site.wait(transfer_until_begun)
+    await site.wait_rewound()
+
+
+async def test_a_delay_does_not_end_early_if_the_wrong_clocks_differed():
+    async with open_site(3) as site:
+        site.step_clocks(DAY_MS)
+        site.cluster.nodes[2].machine_clock.stepped_ms += 200
+        await asyncio.sleep(3)
+        created = [(site.now_ms, await site.create(delay_s=3_600, job_key=str(key))) for key in range(8)]
+        await rewind_through(site, 2)
+        for created_ms, job_id in created:
+            assert 0 <= parse_instant((await site.job(job_id))["fire_at"]) - created_ms - HOUR_MS < 1_000
+
+
+@pytest.mark.parametrize("error_at_start_ms", [DAY_MS - 20_000, 0], ids=["still wrong", "corrected"])
+async def test_a_delay_does_not_end_early_if_the_leader_has_missed_a_step_back(error_at_start_ms):
+    async with open_site(3) as site:
+        await site.set_clocks(DAY_MS)
+        await asyncio.sleep(20)
+        await site.cluster.nodes[3].stop()
+        await site.set_clocks(DAY_MS - 20_000)
+        created_ms, job_id = site.now_ms, await site.create(delay_s=3_600)
+        await asyncio.sleep(2)
+        site.cluster.nodes[3].machine_clock.stepped_ms = error_at_start_ms
+        await site.cluster.nodes[3].start()
+        await asyncio.sleep(2)
+        await rewind_through(site, 3)
+        assert 0 <= parse_instant((await site.job(job_id))["fire_at"]) - created_ms - HOUR_MS < 15_000
+
+
+async def test_a_delay_keeps_its_end_if_the_clocks_are_corrected_while_the_whole_cluster_is_down():
+    async with open_site(3) as site:
+        await site.set_clocks(DAY_MS)
+        created_ms, job_id = site.now_ms, await site.create(delay_s=3_600)
+        await asyncio.sleep(60)
+        await site.restart()
+        await site.wait_rewound()
+        assert 0 <= parse_instant((await site.job(job_id))["fire_at"]) - created_ms - HOUR_MS < 15_000

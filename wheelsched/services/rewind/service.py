@@ -18,11 +18,13 @@ from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.cluster.transport.clock_offsets import OFF_MS
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.model.commands import BeginRewind, Reply
 from wheelsched.model.keys import META_GROUP
+from wheelsched.model.rewinds import WrongSpan
 from wheelsched.runtime.trusted_time import STEP_MS_MAX, Leap, TrustedTime
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.rewind.steps import RewindSteps
@@ -32,6 +34,8 @@ REWIND_FORMAT: Final = 8
 CHECK_EVERY_S: Final = 1.0
 # A corrected leap is forgotten once no replica here has been ahead for this long, because entries with its time may still be on their way.
 FORGET_AFTER_MS: Final = 10_000
+# Each leader's clock may be `OFF_MS` from the majority's, so another node may have stamped an entry this much earlier than this one would.
+CLOCKS_APART_MS_MAX: Final = 2 * OFF_MS
 
 CORRECTED_LEAP: Final[Rpc[Leap | None]] = Rpc("corrected_leap", tuple[()], Leap | None, is_safe=True)
 DATA_TIMES: Final[Rpc[dict[int, int]]] = Rpc("data_times", tuple[list[int]], dict[int, int], is_safe=True)
@@ -65,6 +69,7 @@ class RewindService:
         self._beginning: dict[int, asyncio.Future[list[Reply]]] = {}
         self._ahead_at_mono_ms = clock.mono_ms()
         self._wake = asyncio.Event()
+        self._last_indexes_at_start = {group: replica.raft.log.last_index for group, replica in replicas.replicas.items()}
         leaders.serve(CORRECTED_LEAP, self._report_leap)
         leaders.serve(DATA_TIMES, self._report_times)
         leaders.serve(ACCEPT_CLOCK, self._accept_clock)
@@ -77,12 +82,12 @@ class RewindService:
         if stamp_ms >= self._latest_ms:
             self._latest_ms = stamp_ms
         elif stamp_ms < self._latest_ms - STEP_MS_MAX and (leap := self._corrected_leap()) is not None:
-            self._begin_explained([leap], ahead_ms_min=STEP_MS_MAX)
+            self._begin_explained([replace(leap, spans=())], ahead_ms_min=STEP_MS_MAX)
 
     async def begin_at_start(self) -> None:
         """Rewind a single node before it serves. A virtual clock can have left it ahead by less than any leap of a real one."""
         if (leap := self._corrected_leap()) is not None:
-            self._begin_explained([leap], ahead_ms_min=CLOCK_STEP_BACK_MS_MAX)
+            self._begin_explained([replace(leap, spans=())], ahead_ms_min=CLOCK_STEP_BACK_MS_MAX)
             await self._replicas.apply_alone()
 
     def on_lead(self, group: int) -> None:
@@ -99,9 +104,23 @@ class RewindService:
         return leap if leap is not None and leap.is_corrected else None
 
     async def _report_leap(self) -> Leap | None:
-        leap = self._corrected_leap()
+        if (leap := self._corrected_leap()) is None:
+            return None
         # The errors are measured against this clock, so they are of no use to a node whose clock differs.
-        return leap if leap is None or self._is_clock_confirmed() else replace(leap, spans=())
+        return replace(leap, spans=self._trusted_time.spans_for_cluster(was_idle=False) if self._is_clock_confirmed() else ())
+
+    def _best_spans(self, group: int, leaps: Sequence[Leap]) -> tuple[WrongSpan, ...]:
+        """Return the clock's errors for a group's rewind, from this node's record or one of `leaps`. They let no delay end early."""
+        own = self._corrected_leap()
+        if own is not None and self._replicas.configuration(group).members() == (self._leaders.own_id,):
+            return own.spans
+        # A new leader adds one entry of its own. Any others may have been written while it was down.
+        was_idle = self._replicas.applied_index(group) <= self._last_indexes_at_start.get(group, 0) + 1
+        records = [leap.spans for leap in leaps]
+        records.append(() if own is None else self._trusted_time.spans_for_cluster(was_idle=was_idle))
+        # The node that ran for longest under the wrong clock knows most about its errors.
+        longest = max(records, key=lambda spans: sum(span.to_ms - span.from_ms for span in spans))
+        return tuple(replace(span, error_ms=span.error_ms - CLOCKS_APART_MS_MAX) for span in longest)
 
     def _led_ahead(self, ahead_ms_min: int) -> dict[int, int]:
         """Return the time of each group that this node leads and may rewind, if it is more than `ahead_ms_min` ahead of the clock."""
@@ -111,17 +130,18 @@ class RewindService:
         return {group: time_ms for group, time_ms in ahead.items() if self._replicas.leads(group)}
 
     def _begin_explained(self, leaps: Sequence[Leap], *, ahead_ms_min: int) -> None:
-        """Begin to rewind the groups whose time one of these leaps has reached, unless this node's own clock is in doubt."""
+        """Begin to rewind the groups whose time one of these leaps has reached, unless this node's own clock is in doubt.
+
+        The leaps have only spans that hold for the whole cluster. `_best_spans` adds this node's own.
+        """
         now_ms, ahead = self._clock.wall_ms(), self._led_ahead(ahead_ms_min)
         if not ahead or self._trusted_time.doubt_ms() < 0 or not self._is_clock_confirmed():
             return
         for group, time_ms in ahead.items():
             # After a crash, a leap lacks the time since it was last saved.
             if reached := [leap for leap in leaps if leap.from_ms <= now_ms + STEP_MS_MAX and time_ms <= leap.to_ms + STEP_MS_MAX]:
-                # The node that ran for longest under the wrong clock knows most about its errors.
-                witness = max(reached, key=lambda leap: sum(span.to_ms - span.from_ms for span in leap.spans))
                 with suppress(Unavailable):
-                    self._begin(group, BeginRewind(now_ms, max(leap.from_ms for leap in reached), witness.spans))
+                    self._begin(group, BeginRewind(now_ms, max(leap.from_ms for leap in reached), self._best_spans(group, reached)))
 
     def _begin(self, group: int, command: BeginRewind) -> asyncio.Future[list[Reply]]:
         if (future := self._beginning.get(group)) is None:
