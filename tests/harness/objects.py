@@ -20,6 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 from obstore.store import from_url
 
+from wheelsched.services.blobs.location_users import USERS_FOLDER
 from wheelsched.services.blobs.storage_owner import OWNER_NAME
 
 
@@ -32,8 +33,9 @@ def store_url(folder: Path) -> str:
 
 
 def names_in(url: str) -> list[str]:
-    """Return the names of the objects at `url`, apart from the one that marks its owner."""
-    return sorted({found["path"] for found in from_url(url).list().collect()} - {OWNER_NAME})
+    """Return the names of the objects at `url`, apart from those that mark its owner and its users."""
+    names = (found["path"] for found in from_url(url).list().collect())
+    return sorted(name for name in names if name.partition("/")[0] not in (OWNER_NAME, USERS_FOLDER))
 
 
 def archived(url: str) -> list[bytes]:

@@ -229,7 +229,8 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        data_identity = DataIdentity(settings.cluster.name, store, replicas, leaders)
+        self.feed = EventFeedReader(store, replicas, leaders, clock)
+        data_identity = DataIdentity(settings.cluster.name, store, replicas, leaders, self.feed.identity)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, trusted_time, rng, lambda: dispatcher.on_hold, data_identity)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(
@@ -286,7 +287,6 @@ class NodeComponents:
         self.demand = WorkerDemandCounter(dispatcher, queues, self.quotas.usage, leaders)
 
         # Events.
-        self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.feed_watcher = EventFeedWatcher(self.feed, replicas, leaders)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         self.broadcasts = BroadcastService(leaders, clock, rng)

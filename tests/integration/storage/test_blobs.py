@@ -21,6 +21,7 @@ from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFoun
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.core.settings import SettingsError
 from wheelsched.runtime.config import load_settings
+from wheelsched.services.blobs.location_users import USERS_FOLDER
 from wheelsched.services.blobs.storage_owner import OWNER_NAME
 from wheelsched.store.object_store import PIECE_BYTES, ObjectStore, TemporaryObjectFile
 from wheelsched.worker import App
@@ -245,7 +246,7 @@ async def test_a_power_cut_after_the_answer_finds_file_and_folders_synced(tmp_pa
     async with open_test_node(settings={"blobs": {"url": (tmp_path / "blobs").as_uri()}}) as node:
         path = tmp_path
         for name in ("blobs", "2026-01-03", "default", await node.client.put_blob(b"12345")):
-            assert set(durable[path.stat().st_ino]) - {OWNER_NAME} == {name}
+            assert set(durable[path.stat().st_ino]) - {OWNER_NAME, USERS_FOLDER} == {name}
             path /= name
         assert durable[path.stat().st_ino] == 5
 

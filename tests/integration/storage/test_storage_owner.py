@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tests.harness.node import make_settings, open_test_node
 from tests.harness.objects import names_in, out_of_reach
 from tests.harness.socket_cluster import SocketCluster, in_memory, is_settled, member
-from tests.support.backups import back_up, backed_up, restored_node, upload_without_threads, wait_for
+from tests.support.backups import START_MS, back_up, backed_up, restored_node, upload_without_threads, wait_for
 from wheelsched.cluster.membership.bootstrap import BootstrapRefused
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.node import build, open_node
@@ -30,6 +30,12 @@ async def sweep(node):
 
 async def risks(node):
     return [risk["code"] for risk in json.loads(await node.client.request("GET", "/v1/cluster"))["risks"]]
+
+
+async def wait_for_warning(node):
+    async with asyncio.timeout(30):
+        while "storage-foreign" not in await risks(node):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
 
 async def start_and_stop(tmp_path, setting):
@@ -60,21 +66,47 @@ async def test_a_location_in_use_stops_only_a_node_without_data(tmp_path, settin
         await start_and_stop(tmp_path, setting)
 
 
-@pytest.mark.parametrize(("name", "is_restored", "is_owner"), [("prod", True, True), ("staging", True, False), ("prod", False, False)])
-async def test_only_the_same_data_under_the_same_name_deletes_blobs(tmp_path, name, is_restored, is_owner):
+@pytest.mark.parametrize(("name", "is_restored"), [("staging", True), ("prod", False)])
+async def test_only_the_same_data_under_the_same_name_deletes_blobs(tmp_path, name, is_restored):
     async with open_test_node(settings=sharing(tmp_path, name="prod")) as production:
         await back_up(production, tmp_path / "backup")
         assert await sweep(production)
         await production.client.put_blob(b"1")
     settings, url = sharing(tmp_path, name=name), (tmp_path / "blobs").as_uri()
     async with restored_node(tmp_path / "backup", settings=settings) if is_restored else open_test_node(settings=settings) as other:
-        assert await sweep(other) == is_owner and len(names_in(url)) == (not is_owner)
-        if not is_owner:
-            async with asyncio.timeout(30):
-                while "storage-foreign" not in await risks(other):  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
-            (tmp_path / "blobs" / OWNER_NAME).unlink()
-            assert await sweep(other) and names_in(url) == [] and not other.node.blobs.ownership.problem
+        assert not await sweep(other) and len(names_in(url)) == 1
+        await wait_for_warning(other)
+        (tmp_path / "blobs" / OWNER_NAME).unlink()
+        await other.advance(s=8 * 86_400)
+        assert await sweep(other) and names_in(url) == [] and not other.node.blobs.ownership.problem
+
+
+async def test_neither_a_restored_copy_nor_its_running_original_deletes_the_others_blobs(tmp_path):
+    settings = sharing(tmp_path)
+    async with open_test_node(settings=settings) as production:
+        assert await sweep(production)
+        await back_up(production, tmp_path / "backup")
+        await production.client.jobs.create("q", payload_ref=await production.client.put_blob(b"1"))
+        async with restored_node(tmp_path / "backup", now_ms=START_MS + 1_000, settings=settings) as copy:
+            await copy.client.jobs.create("q", payload_ref=await copy.client.put_blob(b"2"))
+            await sweep(copy)
+            assert len(names_in(settings["blobs"]["url"])) == 2
+            await sweep(production)
+            assert len(names_in(settings["blobs"]["url"])) == 2
+            await wait_for_warning(production)
+
+
+async def test_a_restored_cluster_deletes_blobs_once_its_original_has_been_silent_for_a_week(tmp_path):
+    settings = sharing(tmp_path)
+    async with open_test_node(settings=settings) as production:
+        assert await sweep(production)
+        await back_up(production, tmp_path / "backup")
+        await production.client.put_blob(b"1")
+    async with restored_node(tmp_path / "backup", settings=settings) as restored:
+        for days, blob_count in ((6, 1), (2, 0)):
+            await restored.advance(s=days * 86_400)
+            await sweep(restored)
+            assert len(names_in(settings["blobs"]["url"])) == blob_count and not restored.node.blobs.ownership.problem
 
 
 async def test_a_cluster_on_format_7_deletes_as_before_and_marks_nothing(tmp_path):

@@ -259,8 +259,10 @@ class BlobService:
     async def _sweep(self, objects: ObjectStore, ownership: LocationOwnership | None, tenant: str, before_ms: int, keep_ms: int) -> bool:
         count = 0
         try:
-            if ownership is not None and not await ownership.may_delete():
-                raise Unavailable(ownership.problem)
+            if ownership is not None and not (await ownership.may_delete() and await ownership.is_only_user(self._trusted_time)):
+                if ownership.problem:
+                    raise Unavailable(ownership.problem)
+                return not tenant  # This cluster was restored recently. A later daily sweep deletes the blobs.
             for day in await objects.folders():
                 if day <= day_of(max(before_ms, 0)):
                     async for names in objects.names(f"{day}/{tenant}"):

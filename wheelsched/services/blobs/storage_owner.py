@@ -2,6 +2,7 @@
 
 Each location has an object with its cluster's name and *data id*. That id is random, and is a row of the meta group, so a restored cluster,
 a promoted standby region and a new member all inherit it. The name tells a restored copy, such as a staging cluster, from the original.
+For a copy with the same name, see `location_users.py`.
 
 A new cluster does not start on a location that is in use, because it has probably lost its data directory or has another's settings. A
 node that has data always starts, but deletes nothing in another's location.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -25,6 +27,8 @@ from wheelsched.model.backups import DATA_ID_KEY, DATA_ID_SINCE
 from wheelsched.model.commands import SetDataId
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.runtime.per_process_settings import has_shared_blobs
+from wheelsched.runtime.trusted_time import TrustedTime
+from wheelsched.services.blobs.location_users import renew_mark
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 
@@ -42,9 +46,12 @@ class OwnerRecord(msgspec.Struct, frozen=True):
 
 
 class DataIdentity:
-    """Gives the record that marks a location as this cluster's."""
+    """Gives the record that marks a location as this cluster's. `feed_id` returns an id that a restored copy does not inherit."""
 
-    def __init__(self, cluster_name: str, store: Store, replicas: MultiRaft, leaders: LeaderRouter) -> None:
+    def __init__(
+        self, cluster_name: str, store: Store, replicas: MultiRaft, leaders: LeaderRouter, feed_id: Callable[[], Awaitable[bytes]]
+    ) -> None:
+        self.feed_id = feed_id
         self._cluster_name = cluster_name
         self._store = store
         self._replicas = replicas
@@ -61,13 +68,18 @@ class DataIdentity:
 
 
 class LocationOwnership:
-    """Finds out whether the location in `setting` belongs to this cluster. `problem` says why not, as of the last check."""
+    """Finds out whether the location in `setting` belongs to this cluster."""
 
     def __init__(self, objects: ObjectStore, setting: str, identity: DataIdentity) -> None:
         self._objects = objects
         self.setting = setting
         self._identity = identity
-        self.problem = ""
+        self._owner_problem = self._sharing_problem = ""
+
+    @property
+    def problem(self) -> str:
+        """Why this cluster deletes nothing there, as of the last checks, or an empty string."""
+        return self._owner_problem or self._sharing_problem
 
     async def may_delete(self) -> bool:
         """Return False if the location has another owner, and adopt it if it has none. Raise `Unavailable` if it cannot be read."""
@@ -77,13 +89,30 @@ class LocationOwnership:
         if found is None and own is not None:
             with suppress(Unavailable):  # a volume that is too full for the object needs the deletions most
                 is_foreign = not await self._objects.claim(OWNER_NAME, own)
-        self.problem = ""
+        self._owner_problem = ""
         if is_foreign:
-            self.problem = (
+            self._owner_problem = (
                 f"{self.setting} belongs to another cluster, so this one deletes nothing there; give each its own location or, if the "
                 f"other is gone for good, delete {OWNER_NAME} there"
             )
         return not is_foreign
+
+    async def is_only_user(self, time: TrustedTime) -> bool:
+        """Return whether no other copy of this cluster may still need the blobs there. Call this after `may_delete`.
+
+        The original of a restored cluster has usually stopped, so it is a problem only if both have used the location at the same time.
+        """
+        if await self._identity.record() is None:
+            return True
+        feed_id = await self._identity.feed_id()
+        own, others = await renew_mark(self._objects, feed_id.hex(), now_ms=time.latest_ms(), expiry_ms=time.expiry_ms())
+        self._sharing_problem = ""
+        if running := [mark for mark in others if mark.last_ms > own.first_ms]:
+            self._sharing_problem = (
+                f"a copy of this cluster also uses {self.setting}, so neither deletes blobs there; give each its own location or, if the "
+                f"other is gone for good, delete {running[0].name} there"
+            )
+        return not others
 
 
 async def obstacle_to_new_cluster(settings: Settings) -> str:
