@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import platform
 import shutil
@@ -59,7 +60,7 @@ class Finding:
 def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
     """Check that this machine is ready to run a node.
 
-    The checks cover Python, the compiled modules, disk, limits, clock, data directory, port and memory.
+    The checks cover Python, the compiled modules, disk, limits, clock, data directory, port and memory, and a new node's storage locations.
 
     \b
     Example:
@@ -99,6 +100,8 @@ def examine(settings: Settings) -> list[Finding]:
 
         if problem := loopback_problem(settings):
             checks += (lambda _settings: Finding("peer address", "warning", problem, LOOPBACK_REMEDY),)
+    if (settings.backups.url or settings.blobs.url) and settings.store.kind == "rocksdb" and not settings.node.join_only:
+        checks += (_check_locations,)
     if not trusts_any_authority():
         checks += (lambda _settings: Finding("trusted CAs", "warning", "none found", NO_AUTHORITY_REMEDY),)
     if distributions.are_both_installed():
@@ -117,6 +120,20 @@ def _check_peer_certificate(settings: Settings) -> Finding:
         return Finding("peer TLS", "bad", str(error), advice)
     found = f"the certificate is for {', '.join(sorted(names)) or 'no name'}"
     return Finding("peer TLS", "good", found) if node in names else Finding("peer TLS", "bad", f"{found}, not for {node}", advice)
+
+
+def _check_locations(settings: Settings) -> Finding:
+    """Check `backups.url` and `blobs.url` as a node without data does before it begins a new cluster."""
+    from wheelsched.services.blobs.storage_owner import obstacle_to_new_cluster  # slow to import
+    from wheelsched.store.data_directory import DB_NAME
+
+    if any(data_dir(settings).glob(f"{DB_NAME}*")):
+        return Finding("storage", "good", "not checked, because a node that has data always starts")
+    if not (obstacle := asyncio.run(obstacle_to_new_cluster(settings))):
+        return Finding("storage", "good", "no other cluster uses these locations")
+    if len(settings.cluster.nodes) > 1:
+        return Finding("storage", "warning", obstacle, "ignore this if the node joins the running cluster that uses the location")
+    return Finding("storage", "bad", obstacle)
 
 
 def _check_python(_settings: Settings) -> Finding:
