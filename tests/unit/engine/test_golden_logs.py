@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import get_args
 
 import msgpack
@@ -10,9 +12,10 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from tests.formats.golden import Replica, read_golden
+from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES, release_tree
 from wheelsched.engine import context, fast_path
 from wheelsched.model import keys, rows
-from wheelsched.model.commands import AnyCommand, decode_entry, encode_entry
+from wheelsched.model.commands import AnyCommand, UpdateJob, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 
 REPLAYED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_REPLAYED, NEWEST_FORMAT)), NEWEST_FORMAT]
@@ -88,3 +91,19 @@ def test_the_reference_msgpack_package_reads_and_writes_the_same_bytes(format_ve
             encoded.append(row.removeprefix(rows.FORMAT))
     assert len(encoded) > 10_000
     assert [data for data in encoded if msgpack.packb(msgpack.unpackb(data, strict_map_key=False)) != data] == []
+
+
+@pytest.mark.slow
+@pytest.mark.blocking_allowed
+def test_the_last_release_reads_the_entries_that_are_written_in_its_format():
+    """A field that was appended to a command, such as `UpdateJob.retry`, is in the log with its default."""
+    program = (
+        "import sys; from wheelsched.model.commands import decode_entry, encode_entry\n"
+        "for line in sys.stdin: print(encode_entry(decode_entry(bytes.fromhex(line))).hex())"
+    )
+    recorded = [payload for _, payload, *_ in read_golden(FORMAT_OF_RELEASE[RELEASES[-1]])]
+    entries = list(map(decode_entry, recorded))
+    assert any(isinstance(command, UpdateJob) for entry in entries for command in entry.commands)
+    written = "\n".join(encode_entry(entry).hex() for entry in entries)
+    read = subprocess.check_output([sys.executable, "-c", program], cwd=release_tree(RELEASES[-1]), input=written, text=True)
+    assert list(map(bytes.fromhex, read.split())) == recorded
