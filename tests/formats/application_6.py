@@ -17,11 +17,17 @@ DB=users
 7 2 1 7 * echo backup $DB
 7 3 1 7 * echo report
 """
+NO_LIMIT_S = 100 * 365 * 86_400
 WHEELSCHED = [sys.executable, "-P", "-m", "wheelsched.cli"]
 
 
 def schedules():
     return sorted(client.schedules.list(queue="crontab").items, key=lambda schedule: schedule.cron)
+
+
+def kept_fields(schedule):
+    changed = ("version", "updated_at", "timeout_s", "labels", "last_run")
+    return {name: getattr(schedule, name) for name in schedule.__struct_fields__ if name not in changed}
 
 
 def output_of_a_run(schedule):
@@ -35,6 +41,8 @@ with Client(URL) as client, tempfile.TemporaryDirectory() as folder:
     worker = subprocess.Popen([*WHEELSCHED, "crontab", "crontab", file, "--url", URL])
     try:
         wait_until(lambda: len(schedules()) == 3, timeout_s=120)
+        if STAGE == "finish":
+            wait_until(lambda: all("wheelsched.unlimited" in each.labels for each in schedules()), timeout_s=120)
         orders, users, _ = schedules()
         if STAGE == "start":
             client.schedules.pause(orders.name)
@@ -46,7 +54,10 @@ with Client(URL) as client, tempfile.TemporaryDirectory() as folder:
         worker.wait()
     assert [schedule.paused for schedule in schedules()] == [True, False, False]
     if STAGE == "finish":
-        assert [(each.name, each.created_at) for each in schedules()] == [(each.name, each.created_at) for each in before]
+        # The worker has written each schedule once, to lift the twelve hours that earlier releases gave a line.
+        assert [(each.name, each.version) for each in schedules()] == [(each.name, each.version + 1) for each in before]
+        assert list(map(kept_fields, schedules())) == list(map(kept_fields, before))
+        assert [each.timeout_s for each in schedules()] == [NO_LIMIT_S, 172_800, NO_LIMIT_S]
         # The node may not call loopback, so the error names the address that it would have called.
         (callback,) = client.jobs.iterate(queue="moved")
         client.jobs.run(callback.job_id)
