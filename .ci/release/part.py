@@ -19,7 +19,9 @@ OUTPUTS: Final = (f":!{RESULTS}", ":(exclude,glob)*.log", ":(exclude,glob)*.out"
 # The changelog gets its date after the check. CI runs every test that reads it.
 NEVER_INPUTS: Final = (*OUTPUTS, ":!CHANGELOG.md")
 # The whole tree. A part's own entry counts separately, so editing one entry does not affect the other parts.
-WHOLE_TREE: Final = (".", ":!.ci/release/parts.py")
+# Only the part `unit` checks the measured figures, so they can be brought up to date without repeating the others.
+WHOLE_TREE: Final = (".", ":!.ci/release/parts.py", ":!docs/performance.md", ":!docs/sizing.md")
+TEST_MODULE: Final = re.compile(r"tests/(?:.*/)?((?:test|check)_\w+)\.py")
 # These environment variables change what a test does, such as its size or whether it may be skipped.
 SETTINGS: Final = re.compile(
     r"(WHEELSCHED|E2E|PYTEST|HYPOTHESIS)_\w+|\w+_(ROUNDS|SEEDS|STORIES)|CI|ARGS|ROUNDS|FAULTS|NODES|SEED|CFLAGS|PYTHONPATH|TEST_STORE_URL"
@@ -33,6 +35,7 @@ class Part:
     Attributes:
         command: A Bash command. It runs at the top of the tree, and `$VENV` names its virtual environment.
         inputs: Git pathspecs for the files that it depends on. A Python file named here brings the test modules that it imports.
+        tests: Bash patterns for the test modules that it runs, or their folders. Other test modules are no inputs unless one is imported.
         protects_data: It checks that no job or stored data is lost. Such parts start before all others.
         alone: It needs the machine to itself, because the product's own time limits would fail it on a busy one.
         uses: Names for what it overwrites or locks outside its temporary folders. Two parts that share a name never run at once.
@@ -46,6 +49,7 @@ class Part:
     summary: str
     command: str
     inputs: tuple[str, ...] = WHOLE_TREE
+    tests: str = "tests"
     protects_data: bool = False
     alone: bool = False
     uses: tuple[str, ...] = ()
@@ -74,11 +78,24 @@ class Part:
     def input_files(self) -> list[str]:
         listed = git("ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *self.inputs, *COMMON_INPUTS, *NEVER_INPUTS)
         names = {*listed.split("\0"), *_with_test_imports([name for name in self.inputs if re.fullmatch(r"tests/[\w/]+\.py", name)])}
-        return sorted(name for name in names if (ROOT / name).is_file())
+        return sorted(name for name in names - self._tests_of_others(names) if (ROOT / name).is_file())
+
+    def _tests_of_others(self, names: set[str]) -> set[str]:
+        own = tuple(subprocess.check_output(["bash", "-c", f"echo {self.tests}"], cwd=ROOT, text=True).split())
+        imported = _imported_names()
+        return {
+            name for name in names if (module := TEST_MODULE.fullmatch(name)) and module[1] not in imported and not name.startswith(own)
+        }
 
 
 def git(*arguments: str) -> str:
     return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def _imported_names() -> set[str]:
+    """Return the words of all the import statements that may name a test module."""
+    search = ["git", "grep", "--untracked", "-hE", r"^ *(from|import) .*(test|check)_", "--", "*.py"]
+    return set(re.findall(r"\w+", subprocess.run(search, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False).stdout))
 
 
 def _digest(value: object) -> str:

@@ -186,6 +186,19 @@ def test_by_default_the_inputs_are_the_whole_tree_without_other_parts_entries(ch
     assert checkout.run() == ["a", "b"]
 
 
+def test_the_repair_of_a_test_repeats_only_the_parts_that_run_or_import_it(checkout):
+    checkout.declare(a={"tests": "tests/test_{a,c}.py"}, b={"tests": "tests/test_b*"}, neither={"tests": ""}, both={})
+    checkout.run()
+    checkout.write("tests/test_a.py", "def helper(): ...")
+    assert checkout.run() == ["a", "both"]
+    checkout.write("tests/test_b.py", "from tests.test_a import helper")
+    checkout.run()
+    checkout.write("tests/test_a.py", "def helper(): return 1")
+    assert "b" in checkout.run()
+    checkout.write("tests/deeper.py", "value = 2")
+    assert checkout.run() == ["a", "b", "both", "neither"]
+
+
 def test_a_pass_does_not_count_if_an_input_changed_while_the_part_ran(checkout):
     checkout.declare(a={"command": "[[ -e build/go ]] || echo edited >src/a.py"})
     checkout.run(exit_code=1)
@@ -292,6 +305,8 @@ def test_each_real_part_has_its_own_name_a_valid_command_and_inputs_that_exist(m
     subprocess.run(["bash", "-n"], input="\n".join(f"{part.command}\n{part.prepare}" for part in PARTS), text=True, check=True)
     inputs = {name for part in PARTS for name in part.inputs if not name.startswith(":!")}
     assert [name for name in inputs if not git("ls-files", "--", name)] == []
+    subprocess.run(["bash", "-c", f"ls -d {' '.join(part.tests for part in PARTS)}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+    assert [part.name for part in PARTS if part.tests not in ("", "tests") and part.tests not in part.command] == []
 
 
 @pytest.mark.parametrize(
