@@ -3,12 +3,15 @@
 A key is stored with a fingerprint (a hash) of the request body. That release used another hash function, and stored fingerprints cannot be
 converted because the bodies are gone. So a request whose key is rejected as reused is tried once more with the old fingerprint. This costs
 nothing unless the fingerprints differ.
+
+The same goes for a key that a Python SDK of 0.9.0 or earlier has used. Its request for the same call lacked `wheelsched.details`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from operator import attrgetter, itemgetter
 from typing import Any, Final
@@ -16,11 +19,27 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from wheelsched.api.codec.idempotency import canonical, digest
 from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
+from wheelsched.core.json_lone_surrogates import decode_with_halves
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.idempotency import is_short_lived
 
 _refusal_of: Final = attrgetter("refusal")
+_decode_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_DETAILS_FIELD: Final = rb'"wheelsched\.details":"(?:[^"\\]|\\.)*+"'
+# Matches the details in a canonical body with one of their commas, or the whole field `labels` if it has nothing else.
+_DETAILS: Final = re.compile(rb',"labels":\{%b\}|"labels":\{%b\},|,%b|%b,' % ((_DETAILS_FIELD,) * 4))
+
+
+def earlier_fingerprint(body: bytes) -> bytes:
+    """Return the fingerprint with which an earlier release would have stored the key of this request."""
+    if b'"wheelsched.details"' not in body:
+        return format_0_fingerprint(body)
+    fields = decode_with_halves(_decode_fields, body)
+    fields.pop("requested_at", None)  # It is no part of any fingerprint.
+    return digest(_DETAILS.sub(b"", canonical(encode(fields))))
 
 
 def format_0_fingerprint(body: bytes) -> bytes:
@@ -62,7 +81,7 @@ async def replay_creates(
     if not rejected:
         return list(replies)
     try:
-        again = [replace(creates[index], fingerprint=format_0_fingerprint(bytes(bodies[index]))) for index in rejected]
+        again = [replace(creates[index], fingerprint=earlier_fingerprint(bytes(bodies[index]))) for index in rejected]
     except (ValueError, RecursionError):  # a body that the format 0 release could not have read either
         return list(replies)
     try:

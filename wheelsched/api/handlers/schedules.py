@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from wheelsched.api.codec import blob_ref_checks, cursors, preconditions, redaction, responses
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
 from wheelsched.api.codec.idempotency import fingerprint, header_key, unquoted_key
-from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
+from wheelsched.api.codec.legacy_fingerprints import earlier_fingerprint
 from wheelsched.api.codec.query_params import name_in
 from wheelsched.api.codec.schedule_spec import (
     check_default_zone,
@@ -99,7 +99,7 @@ async def create(node: Node, request: Request) -> Response:
     try:
         record, is_new = await put(definition)
     except IdempotencyKeyReused:
-        record, is_new = await put(replace(definition, fingerprint=format_0_fingerprint(request.body)))
+        record, is_new = await put(replace(definition, fingerprint=earlier_fingerprint(request.body)))
     if not request.may_name(record.definition.queue):  # the schedule that this key created has been moved since
         raise NameTaken(f"schedule {model.name} exists in a queue that the token cannot access; choose another name")
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
