@@ -132,3 +132,17 @@ async def test_a_job_of_format_7_still_ends_with_its_functions_last_attempt(crea
 @pytest.mark.parametrize(("defaulted", "expected_s"), [(None, 30), ((), 3_600)])
 def test_only_a_job_of_format_7_gets_its_functions_shorter_timeout_in_place_of_an_hour(defaulted, expected_s):
     assert timeout_of(SimpleNamespace(timeout_s=3_600, defaulted=defaulted), 30) == expected_s
+
+
+@pytest.mark.parametrize("format_max", [7, 8])
+async def test_options_of_a_call_that_equal_the_defaults_win_over_the_functions(format_max):
+    app, seen = App(), []
+
+    @app.function("exports", timeout_s=30, retry={"max_attempts": 1})
+    async def export():
+        seen.append((round(current_job().remaining_s, -2), current_job().max_attempts))
+
+    async with open_test_node(settings={"cluster": {"format_max": format_max}}) as node:
+        await node.client.jobs.create_many([export.options(timeout_s=3_600, retry={"max_attempts": 6}).new()])
+        await node.work_off(app)
+        assert seen == [(3_600, 6)]

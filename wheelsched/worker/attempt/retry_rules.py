@@ -17,8 +17,8 @@ from wheelsched.worker.outcomes import Postponement
 DEFAULT_ATTEMPTS: Final = 6
 DEFAULT_TIMEOUT_S: Final = 3_600
 _GROWTH_STEPS_MAX: Final = 150  # The largest factor to this power is still a finite float.
-# A job that was stored before format 8 has this label if its own policy would otherwise be taken for a default.
-_OWN_POLICY_LABEL: Final = "wheelsched.retry"
+# Marks a job whose own policy a worker would otherwise take for a default, if the job is stored on format 7.
+OWN_POLICY_LABEL: Final = "wheelsched.retry"
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
@@ -73,11 +73,15 @@ class RetryRules:
             return end
         return replace(end, retry_after_s=_delay_s(self.policy, claimed.attempt - claimed.attempt_base))
 
-    def _replaces(self, claimed: ClaimedJob) -> bool:
-        if claimed.defaulted is not None or not self.policy or _OWN_POLICY_LABEL in claimed.labels:
+    def could_replace(self, max_attempts: int | None) -> bool:
+        """Return whether a job of format 7 with this many attempts appears to lack the task's policy."""
+        if not self.policy or max_attempts not in self.default_attempts:
             return False
-        may_have_policy = claimed.max_attempts == attempts_of(self.policy) and self.policy.keys().isdisjoint(CURVE_FIELDS)
-        return claimed.max_attempts in self.default_attempts and not may_have_policy
+        may_have_policy = max_attempts == attempts_of(self.policy) and self.policy.keys().isdisjoint(CURVE_FIELDS)
+        return not may_have_policy
+
+    def _replaces(self, claimed: ClaimedJob) -> bool:
+        return claimed.defaulted is None and OWN_POLICY_LABEL not in claimed.labels and self.could_replace(claimed.max_attempts)
 
 
 def missing_options(
