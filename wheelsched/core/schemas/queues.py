@@ -77,7 +77,7 @@ class QueuePut(RequestModel, kw_only=True):
     retry: Annotated[Retry, setting(
         "The retry policy of the jobs that have none, neither their own nor their function's.",
         title="Retries", default_text="none", waits=True,
-        details="It has the same fields as a job's, and responses omit it if it is unset. Existing jobs and schedules keep their policy.",
+        details="It has the same fields as a job's, and responses omit it if it is unset. A change also reaches existing jobs.",
     )] | UnsetType | None = UNSET
     retry_on: Annotated[list[Annotated[int, Meta(ge=400, le=499)]], Meta(max_length=limits.RETRY_ON_MAX), setting(
         "Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting.",
