@@ -44,7 +44,7 @@ def ineffective_settings(settings: Settings) -> Iterator[tuple[str, str]]:
         ),
         (
             settings.auth.mode == "none",
-            ("auth.admin_token_file", "auth.strict_queues", "http.open_metrics"),
+            ("auth.admin_token_file", "http.open_metrics"),
             "while auth.mode is none, because every request has full access; set auth.mode to token, or remove it",
         ),
         (settings.auth.mode == "token", ("http.host_names",), "while auth.mode is token, which accepts any host name; remove it"),
