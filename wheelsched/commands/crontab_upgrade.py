@@ -18,6 +18,7 @@ from wheelsched.client import NewSchedule, Schedule
 from wheelsched.commands.crontab_file import DIGEST_TIMEOUT_S, CrontabFile, CrontabLine
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import ZoneData
+from wheelsched.cron.long_steps import without_long_steps
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL
 
 # Marks a schedule that needs no conversion, so that a timeout of twelve hours is its user's choice.
@@ -41,9 +42,11 @@ def upgrade_of(stored: Schedule, line: CrontabLine, file: CrontabFile) -> dict[s
     """Return the fields to change if an earlier release has stored this same line. Otherwise return None."""
     if UNLIMITED_LABEL in stored.labels:
         return None
+    # Those workers stored a step such as */90 as it was written.
+    cron = stored.cron if stored.cron and without_long_steps(stored.cron) == line.schedule.cron else line.schedule.cron
     for zone in (line.schedule.time_zone, _zone_from_tz(line)):
         for overlap in (line.schedule.overlap, file.overlap):
-            former = replace(line, schedule=structs.replace(line.schedule, time_zone=zone, overlap=overlap))
+            former = replace(line, schedule=structs.replace(line.schedule, cron=cron, time_zone=zone, overlap=overlap))
             if former.definition(stored.name) == stored.labels.get(DEFINITION_LABEL):
                 defaults = {"timeout_s": DIGEST_TIMEOUT_S, "time_zone": zone, "overlap": overlap or "allow"}
                 untouched = [name for name, value in defaults.items() if getattr(stored, name) == value]
