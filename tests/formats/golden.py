@@ -478,6 +478,8 @@ class Writer:
         self.enter(DATA, c.Acknowledge(*token), c.Complete(*token, Outcome.SUCCEEDED, 0))
         self._run(plain, Outcome.SUCCEEDED)
         self.enter(META, c.PauseQueue("a", "wrong", True, author=self._author(), for_ms=MINUTE_MS))
+        self.enter(META, c.CreateToken("", b"r" * 32, "rotated", 1, None, 0), c.RotateToken("", b"r" * 32, b"s" * 32, DAY_MS, -1))
+        self.enter(META, c.PutSigningKey("default", b"r" * 32), c.PutSigningKey("default", b"s" * 32, DAY_MS))
         for _ in range(100):
             self._now_ms += self._rng.choice((0, 5, 1_000))
             draw = self._rng.choice((self._creates, self._creates_with_keys, self._claim, self._ends, self._change))
@@ -494,7 +496,7 @@ class Writer:
         skips = [(keys.skip_key(DATA, definition.schedule_id, missed[0][0], 1), None)]
         self.enter(DATA, c.RewindSchedule("a", "wrong", 1, course.decided_ms, leap_ms, 0, NextOccurrence(at_ms), skips))
         for group in (DATA, META):
-            self.enter(group, c.AdvanceRewind(1, OTHER_ROWS), *[c.RewindOtherRows(100)] * 4)
+            self.enter(group, c.AdvanceRewind(1, OTHER_ROWS), *[c.RewindOtherRows(100)] * 8)
             self.enter(group, c.EndRewind(1))
 
     def _fail_with_children(self) -> None:

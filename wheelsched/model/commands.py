@@ -756,7 +756,7 @@ class RewindSchedule(Command, frozen=True, tag="rewind-schedule"):
 
 @traits(RepeatSafety.SAFE, since=8)
 class RewindOtherRows(Command, frozen=True, tag="rewind-rows"):
-    """Correct the next `limit` rows of settings, rate limits and the audit log. The reply's `cursor` is empty at the end."""
+    """Correct the next `limit` rows of settings, credentials, rate limits and the audit log. The reply's `cursor` is empty at the end."""
 
     limit: int
 

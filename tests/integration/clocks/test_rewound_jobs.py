@@ -270,3 +270,18 @@ async def test_a_delay_keeps_its_end_if_the_clocks_are_corrected_while_the_whole
         await site.restart()
         await site.wait_rewound()
         assert 0 <= parse_instant((await site.job(job_id))["fire_at"]) - created_ms - HOUR_MS < 15_000
+
+
+@AHEAD
+async def test_the_overlap_of_a_rotation_counts_from_its_true_time(error_ms):
+    async with open_site() as site:
+        later = format_instant(site.now_ms + 2 * YEAR_MS)
+        old, _ = [await site.call("POST", "/v1/tokens", {"name": name, "scopes": ["read"], "expires_at": later}) for name in ("a", "b")]
+        await site.set_clocks(error_ms)
+        await site.call("POST", f"/v1/tokens/{old['token_id']}:rotate", {"overlap_s": 3_600, "expires_at": later})
+        await site.call("POST", "/v1/signing-secrets:rotate", {"overlap_s": 3_600})
+        await site.correct_clocks()
+        ends = {token["token_id"]: token["expires_at"] for token in (await site.call("GET", "/v1/tokens"))["tokens"]}
+        assert site.seconds_until(ends.pop(old["token_id"])) == about(3_600) and list(ends.values()) == [later, later]
+        new_secret, old_secret = (await site.call("GET", "/v1/signing-secrets?host=example.org"))["secrets"]
+        assert site.seconds_until(old_secret["expires_at"]) == about(3_600) and new_secret["expires_at"] is None

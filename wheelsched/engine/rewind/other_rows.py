@@ -1,4 +1,4 @@
-"""Corrects the times in the audit log, in the records of strict rates, and in the settings of tenants and queues."""
+"""Corrects the times in the audit log, in the records of strict rates, in the settings of tenants and queues, and of rotations."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.core.limits import TOKENS_MAX
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.rewind.job_times import JobClock
 from wheelsched.engine.rules import rule
 from wheelsched.model import audit, keys, tenants
 from wheelsched.model.commands import Reply, RewindOtherRows
-from wheelsched.model.effects import QueueChanged, TenantChanged
+from wheelsched.model.effects import QueueChanged, TenantChanged, TokenChanged
 from wheelsched.model.rate_limit_rows import LAST_START, encode_last_start, latest_start_ms
 from wheelsched.model.rewinds import OTHER_ROWS
 from wheelsched.model.rows import decode_queue, encode_row
+from wheelsched.model.signing import TenantSigningKeysRow, decode_signing, encode_signing
 
 
 @rule(RewindOtherRows)
@@ -66,10 +68,44 @@ def _correct_last_start(context: ApplyContext, clock: JobClock, key: bytes, stor
         context.txn.put(keys.META, key, encode_last_start(clock.true_ms(at_ms)))
 
 
+def _correct_token(context: ApplyContext, clock: JobClock, key: bytes, stored: bytes) -> None:
+    """Count the overlap of a rotated token from the true time of its rotation, which is when its successor was created."""
+    old = tenants.decode_token(stored)
+    if not clock.is_wrong(old.expires_at_ms) or old.expires_at_ms == old.created_at_ms + old.lifetime_ms:
+        return
+    tenant, digest = tenants.parse_token_key(key)
+    prefix = tenants.tokens_prefix(tenant)
+    for other_key, row in context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX):
+        new = tenants.decode_token(row)
+        is_successor = other_key != key and (new.name, new.scopes, new.queues) == (old.name, old.scopes, old.queues)
+        if is_successor and clock.is_wrong(new.created_at_ms) and old.created_at_ms <= new.created_at_ms < old.expires_at_ms:
+            context.txn.put(
+                keys.META, key, tenants.encode(replace(old, expires_at_ms=clock.moved_ms(old.expires_at_ms, new.created_at_ms)))
+            )
+            context.effects.append(TokenChanged(tenant, digest))
+            return
+
+
+def _correct_signing_keys(context: ApplyContext, clock: JobClock, key: bytes, stored: bytes) -> None:
+    before = decode_signing(stored).keys
+    if clock.is_wrong(rotated_at_ms := before[0].created_at_ms):
+        after = tuple(
+            replace(
+                each,
+                created_at_ms=clock.true_ms(each.created_at_ms),
+                expires_at_ms=each.expires_at_ms and clock.moved_ms(each.expires_at_ms, rotated_at_ms),
+            )
+            for each in before
+        )
+        context.txn.put(keys.META, key, encode_signing(TenantSigningKeysRow(after)))
+
+
 # The kinds of row in the `meta` family, by the letter after the group, in key order.
 _BY_LETTER: Final[tuple[tuple[bytes, Callable[[ApplyContext, JobClock, bytes, bytes], None]], ...]] = (
     (b"a", _correct_audit_row),
     (b"n", _correct_tenant),
     (b"q", _correct_queue),
     (LAST_START, _correct_last_start),
+    (b"t", _correct_token),
+    (b"w", _correct_signing_keys),
 )
