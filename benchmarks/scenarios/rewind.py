@@ -41,14 +41,14 @@ def measure(jobs: int) -> Cost:
                 time.sleep(0.05)
             for first in range(0, jobs, _BATCH_JOBS):
                 numbers = range(first, min(first + _BATCH_JOBS, jobs))
-                client.jobs.create_many([NewJob("later", {"number": number}, delay_s=_DAY_S) for number in numbers])
+                last = client.jobs.create_many([NewJob("later", {"number": number}, delay_s=_DAY_S) for number in numbers])[-1]
             clock.write_text("0")
             cpu_s, began_s = node.cpu_s(), time.monotonic()
             # A job that is created before the node sees the correction has to wait for the rewind like the others.
             while client.jobs.create("unclaimed").created_at.timestamp() > time.time() + _DAY_S:
                 time.sleep(0.05)
             round_trips_s: list[float] = []
-            while _has_wrong_job(client):
+            while _is_wrong(client, last.job_id) or _has_wrong_job(client):
                 if time.monotonic() - began_s > _TIMEOUT_S:
                     raise BenchmarkFailed(f"{jobs:,} jobs were not rewound within {_TIMEOUT_S} s")
                 check_at_s = time.monotonic() + _CHECK_EVERY_S
@@ -58,7 +58,12 @@ def measure(jobs: int) -> Cost:
             return Cost(time.monotonic() - began_s, node.cpu_s() - cpu_s, max(round_trips_s, default=0))
 
 
+def _is_wrong(client: Client, job_id: str) -> bool:
+    return client.jobs.get(job_id).fire_at.timestamp() > time.time() + 2 * _DAY_S
+
+
 def _has_wrong_job(client: Client) -> bool:
+    """List the wrong date. That steps over the deleted rows of all corrected jobs, so polling with it would take quadratic time."""
     beyond = format_instant(int(time.time() + 2 * _DAY_S) * 1_000)
     page = json.loads(client.request("GET", f"/v1/jobs?queue=later&status=SCHEDULED&limit=1&from={beyond}"))
     return bool(page["jobs"] or page["next_cursor"])  # A page is also empty if its jobs were moved while it was read.
