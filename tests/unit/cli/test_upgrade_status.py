@@ -25,8 +25,21 @@ def test_the_status_names_the_nodes_that_hold_the_format_back(current, offers, w
     assert lines == ([f"The cluster uses format {OLD}. Format {NEW} is waiting for {waiting_for}."] if waiting_for else [])
 
 
-def test_the_status_names_the_setting_if_it_holds_back_an_upgraded_node():
-    lines, releases = [], {"n1": __version__, "n2": "0.1"}
-    nodes = [{"id": name, "format_max": OLD, "lost": False, "release": release} for name, release in releases.items()]
+@pytest.mark.parametrize(
+    ("release", "offer", "steps"),
+    [
+        (__version__, OLD, "remove cluster.format_max from n1, n2"),
+        (__version__, NEW, "remove cluster.format_max from n1"),
+        ("0.1", OLD, "upgrade n2, remove cluster.format_max from every node"),
+        (None, None, "remove cluster.format_max from n1"),
+    ],
+    ids=["postponed", "no longer postponed", "older release", "unknown release"],
+)
+def test_the_status_names_the_setting_if_it_holds_back_an_upgraded_node(release, offer, steps):
+    lines = []
+    nodes = [
+        {"id": "n1", "format_max": OLD, "lost": False, "release": __version__},
+        {"id": "n2", "format_max": offer, "lost": False, "release": release},
+    ]
     _show_upgrade(SimpleNamespace(output=SimpleNamespace(say=lines.append)), {"format": OLD, "nodes": nodes})
-    assert lines[1] == "To switch, remove cluster.format_max from n1, and restart one node at a time."
+    assert lines[1] == f"To switch, {steps}, and restart one node at a time."

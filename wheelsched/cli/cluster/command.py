@@ -129,10 +129,13 @@ def _show_upgrade(session: CommandContext, found: Cluster) -> None:
     if (newest := max([NEWEST_FORMAT, *offers.values()])) > current:
         waiting_for = ", ".join(name for name, offer in offers.items() if offer < newest) or "the switch"
         session.output.say(f"The cluster uses format {current}. Format {newest} is waiting for {waiting_for}.")
-        if held := [
-            node["id"] for node in found["nodes"] if node["release"] == __version__ and 0 < offers.get(node["id"], 0) < NEWEST_FORMAT
-        ]:
-            session.output.say(f"To switch, remove cluster.format_max from {', '.join(held)}, and restart one node at a time.")
+        behind = {node["id"]: node["release"] for node in found["nodes"] if 0 < offers.get(node["id"], 0) < NEWEST_FORMAT}
+        held = ", ".join(name for name, release in behind.items() if release == __version__)
+        older = ", ".join(name for name, release in behind.items() if release != __version__)
+        if held and older:  # An older release offers the old format with or without the setting.
+            session.output.say(f"To switch, upgrade {older}, remove cluster.format_max from every node, and restart one node at a time.")
+        elif held:
+            session.output.say(f"To switch, remove cluster.format_max from {held}, and restart one node at a time.")
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:
