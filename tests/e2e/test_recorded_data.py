@@ -12,8 +12,9 @@ import yaml
 from http_calls import wait_until
 
 from tests.formats.fixtures import CLUSTER_GROUPS, RECORDED, set_clock, single_node, three_nodes, unpack
-from tests.formats.story import ADMIN, BLOB, Caller
-from wheelsched.core.instants import format_instant
+from tests.formats.story import ADMIN, BLOB, LARGE_RESULT, Caller
+from wheelsched.core.blob_refs import media_type_of
+from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
 SOURCES = [(version, source) for version in RECORDED for source in ("directory", "backup", "continuous")[: 3 if version >= 3 else 2]]
@@ -149,6 +150,48 @@ def check_work_goes_on(api, held):
     if "spread" in held:
         held["spread"].append(api.create("spread", job_key="ada"))
         assert api.ok("POST", "/v1/queues/spread:claim", {})["jobs"] == []  # The new job waits behind the spread too.
+    if "retained" in held:
+        check_options_hold(api, held)
+        check_keys_and_parents_hold(api, held)
+        check_deleted_runs_and_schedules_are_remembered(api, held)
+
+
+def delay_after_a_failure_s(api, claimed):
+    api.end(claimed, "retryable_failure", error="try later")
+    path = f"/v1/jobs/{claimed['job_id']}"
+    ended_at = api.ok("GET", f"{path}/attempts")["attempts"][-1]["ended_at"]
+    return round((parse_instant(api.ok("GET", path)["next_attempt_at"]) - parse_instant(ended_at)) / 1_000)
+
+
+def check_options_hold(api, held):
+    assert delay_after_a_failure_s(api, api.claim("growing")[0]) == 700
+    assert delay_after_a_failure_s(api, held["defaulted"]) == 90_000
+    assert json.loads(api.ok("GET", f"/v1/jobs/{held['large_result']}/result")) == LARGE_RESULT
+    typed = api.claim("typed")[0]["payload_ref"]
+    assert media_type_of(typed) == "text/csv" and api.ok("GET", f"/v1/blobs/{typed}") == "a,b"
+    if "bulk" in held:
+        assert api.ok("POST", "/v1/jobs:cancel", held["bulk"])["changed"] == 6  # A repeated request reads the stored tally.
+
+
+def check_keys_and_parents_hold(api, held):
+    api.ok("POST", f"/v1/jobs/{held['successor']}:run")
+    api.end(api.claim("replaced")[0], "succeeded")
+    assert api.end(held["replaced"], "retryable_failure", error="try later")["status"] == "CANCELLED"
+    api.end(api.claim("strict-children")[0], "succeeded")
+    error = wait_until(lambda: api.ok("GET", f"/v1/jobs/{held['strict_parent']}").get("last_error"), timeout_s=60)
+    assert error["code"] == "children_failed"
+    api.end(held["stopping_child"], "cancelled")
+    wait_until(lambda: api.call("GET", f"/v1/jobs/{held['stopping_child']['job_id']}")[0] == 404, timeout_s=60)
+    assert api.call("POST", f"/v1/jobs/{held['task_of_cancelled_flow']}:redrive")[0] == 409
+
+
+def check_deleted_runs_and_schedules_are_remembered(api, held):
+    for again, created in ((False, 0), (True, 1)):
+        counts = api.ok("POST", "/v1/schedules/local:backfill", held["backfill"] | {"again": again, "dry_run": True})
+        assert (counts["created"], counts["existing"]) == (created, 2 - created)
+    for _ in range(2):
+        (run,) = api.ok("POST", "/v1/queues/retired:claim", {"max": 5, "wait_s": 30})["jobs"]
+        api.end(run, "succeeded")
 
 
 def check_key_runs_in_order(api, job_ids, queue="ledger"):
@@ -189,6 +232,14 @@ def check_timers_fired_once(api, held):
         check_key_runs_in_order(api, held["ledger"]["ada"])
     if "spread" in held:
         check_key_runs_in_order(api, held["spread"], "spread")
+    if "retained" in held:
+        assert delay_after_a_failure_s(api, api.claim("exact")[0]) == 4_000
+        assert delay_after_a_failure_s(api, api.claim("growing")[0]) == 2_100
+        assert api.claim("changed")[0]["payload"] == "new"
+        assert {job["labels"]["task"] for job in api.claim("shared-key", 2)} == {"index", "preview"}
+        assert parse_instant(api.claim("local")[0]["scheduled_for"]) == parse_instant("2027-01-05T10:00:00Z")
+    if "rewound" in held:
+        assert api.claim("rewound")[0]["job_id"] == held["rewound"]
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2
@@ -212,6 +263,10 @@ def check_applications_finish(api, held):
 def check_purged(api, held):
     wait_until(lambda: not api.ok("GET", "/v1/jobs?queue=mail")["jobs"], timeout_s=90, every_s=0.2)
     assert {api.call("GET", f"/v1/jobs/{job_id}")[0] for job_id in held["finished"]} == {404}
+    if "retained" in held:
+        wait_until(lambda: not api.ok("GET", "/v1/jobs?queue=retained")["jobs"], timeout_s=90, every_s=0.2)
+        statuses = {name: api.call("GET", f"/v1/jobs/{job_id}")[0] for name, job_id in held["retained"].items()}
+        assert statuses == {"shorter": 404, "dead": 404, "longer": 200}
 
 
 def check_formats(api):
@@ -315,6 +370,7 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
     story["answers"] = {
         path: answer for path, answer in story["answers"].items() if "cursor=" not in path
     }  # they belong to the old cluster
+    held.pop("bulk", None)  # and so does its cursor
     if source == "directory":
         backup = tmp_path / "new-backup"
         node = single_node(tmp_path / "recorded", arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))

@@ -54,8 +54,9 @@ with Client(URL) as client, tempfile.TemporaryDirectory() as folder:
         worker.wait()
     assert [schedule.paused for schedule in schedules()] == [True, False, False]
     if STAGE == "finish":
-        # The worker has written each schedule once, to lift the twelve hours that earlier releases gave a line.
-        assert [(each.name, each.version) for each in schedules()] == [(each.name, each.version + 1) for each in before]
+        # The worker has written each schedule once, to lift the twelve hours that earlier releases gave a line, or else not at all.
+        versions = [(each.name, each.version + ("wheelsched.unlimited" not in each.labels)) for each in before]
+        assert [(each.name, each.version) for each in schedules()] == versions
         assert list(map(kept_fields, schedules())) == list(map(kept_fields, before))
         assert [each.timeout_s for each in schedules()] == [NO_LIMIT_S, 172_800, NO_LIMIT_S]
         # The node may not call loopback, so the error names the address that it would have called.

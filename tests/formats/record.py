@@ -20,6 +20,7 @@ from tests.e2e.http_calls import wait_until
 from tests.formats import declarations
 from tests.formats.fixtures import FOLDER, back_up_continuously, pack, set_clock, single_node, three_nodes, use_release
 from tests.formats.story import START_MS, Caller, read_story, write_story
+from tests.harness.process import NodeProcess
 from tests.harness.releases import ROOT, release_tree
 from wheelsched.model.formats import NEWEST_FORMAT
 
@@ -48,21 +49,38 @@ def _tell(api: Caller, folder: Path, format_version: int, tree: Path | None, hal
     return {"held": held, "answers": answers, "last": [item["job"]["job_id"] for item in last["results"]], "ended_ms": ended_ms}
 
 
+def _rewind(node: NodeProcess, clock: Path) -> str:
+    """Run a node on a clock that is a month ahead, and rewind it. Return a job whose delay began under the wrong clock.
+
+    This comes before the continuous backup, which would otherwise get a second timeline.
+    """
+    set_clock([clock], START_MS + 30 * 86_400_000)
+    api = Caller(node.start())
+    job_id = api.create("rewound", delay_s=3_000)
+    set_clock([clock], START_MS - 300_000)
+    wait_until(lambda: api.ok("POST", "/v1/cluster:rewind", {})["groups"] > 0)
+    wait_until(lambda: api.ok("GET", f"/v1/jobs/{job_id}")["fire_at"] < "2027-01-06")
+    node.terminate()
+    return job_id
+
+
 def record(format_version: int, tree: Path | None, target: Path, folder: Path) -> None:
     clock = folder / "clock"
     node = single_node(folder / "single", settings={"clock.offset_file": str(clock)})
     cluster = three_nodes(folder / "cluster")
     backups = ["backup", "continuous"] if format_version >= 3 else ["backup"]
-    for each in (node, *cluster.nodes.values()) if format_version >= 3 else ():
-        back_up_continuously(each)
     for each in (node, *cluster.nodes.values()) if tree is not None else ():
         use_release(each, tree, format_version)
     try:
+        rewound = {"rewound": _rewind(node, clock)} if format_version >= 8 else {}
+        for each in (node, *cluster.nodes.values()) if format_version >= 3 else ():
+            back_up_continuously(each)
         set_clock([clock], START_MS - 60_000)
         api = Caller(node.start())
         set_clock([clock], START_MS)
         story = _tell(api, folder / "single", format_version, tree)
         node.kill()
+        story["held"] |= rewound
         pack(folder / "single", ["n1", *backups], story, target / "single.tar.xz")
 
         clocks = [cluster.clock_file(name) for name in cluster.names]

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from tests.e2e.http_calls import Http
+from tests.e2e.http_calls import Http, wait_until
 from tests.harness.forks import sdk_fork_server
 from tests.harness.releases import ROOT
 
@@ -23,6 +23,8 @@ ADMIN: Final = "fixture-admin-token-of-no-real-cluster"
 LONG: Final = {"timeout_s": 43_200}
 # A cluster stores it in three pieces, each with different bytes.
 BLOB: Final = b"".join(bytes([number]) * 3_000 for number in range(100))
+# It is above the payload limit, so it is stored as a blob.
+LARGE_RESULT: Final = list(range(20_000))
 
 
 class Caller:
@@ -131,6 +133,10 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 7:
         api.run_application("start", tree, "application_7.py")
         held["lines"] = [each["name"] for each in api.ok("GET", "/v1/schedules?queue=lines")["schedules"]]
+    if format_version >= 8:
+        _write_format_8_options(api, held)
+        _write_format_8_keys_and_parents(api, held)
+        _write_format_8_schedules(api, held)
     return held
 
 
@@ -272,6 +278,87 @@ def _write_format_6(api: Caller, held: dict[str, Any]) -> None:
     created = api.ok("POST", "/v1/jobs:batch", {"jobs": items, "spread_s": 3_600})["results"]
     held["spread"] = [*(item["job"]["job_id"] for item in created), api.create("spread", job_key="ada", payload=4)]
     assert api.ok("GET", f"/v1/jobs/{held['spread'][-1]}")["fire_at"] > "2027-01-05T09:20", "the key would be due while a test reads it"
+
+
+def _write_format_8_options(api: Caller, held: dict[str, Any]) -> None:
+    """Leave jobs with exact delays, with options from their queue or worker, and with their own retention, and two new kinds of blob."""
+    api.create("exact", retry={"delays_s": [3_000, 4_000]})
+    api.end(api.claim("exact")[0], "retryable_failure", error="try later")
+    api.ok("PUT", "/v1/queues/growing", {"retry": {"initial_backoff_s": 700, "factor": 3, "jitter": False}})
+    api.create("growing")
+    api.create("defaulted")
+    body = {"wait_s": 30, "lease_s": 3_000, "worker": "w1"}
+    (held["defaulted"],) = api.call("POST", "/v1/queues/defaulted:claim", body, headers={"Wheelsched-Enforces-Timeouts": "true"})[1]["jobs"]
+    defaults = {"retry": {"delays_s": [90_000]}, "dead_retention_s": 86_400, **LONG}
+    api.ok("POST", f"/v1/attempts/{held['defaulted']['lease_token']}:defaults", defaults)
+
+    api.ok("PUT", "/v1/queues/brief", {"retention_s": 3_600})
+    retained = held["retained"] = {}
+    for name, queue, outcome, options in (
+        ("shorter", "retained", "succeeded", {"retention_s": 5_400}),
+        ("dead", "retained", "fatal_failure", {"dead_retention_s": 5_400}),
+        ("longer", "brief", "succeeded", {"retention_s": 60 * 86_400}),
+    ):
+        retained[name] = api.create(queue, **options)
+        api.end(api.claim(queue)[0], outcome)
+
+    held["large_result"] = api.create("large-result")
+    api.ok("POST", f"/v1/attempts/{api.claim('large-result')[0]['lease_token']}:succeed", LARGE_RESULT)
+    typed_ref = api.call("POST", "/v1/blobs", b"a,b", headers={"Content-Type": "text/csv"})[1]["payload_ref"]
+    api.create("typed", payload_ref=typed_ref)
+    api.ok("POST", "/v1/tokens", {"name": "prometheus", "scopes": ["monitor"], "tenant": None})
+
+    changed, withdrawn = (api.create("changed", payload="old") for _ in range(2))
+    wait_until(lambda: api.ok("GET", f"/v1/jobs/{changed}")["status"] == "QUEUED")
+    api.ok("PATCH", f"/v1/jobs/{changed}", {"payload": "new", "delay_s": 3_000})
+    api.ok("DELETE", f"/v1/jobs/{withdrawn}?if_not_started=true")
+    for _ in range(6):
+        api.create("bulk", delay_s=30_000_000)
+    bulk = {"filter": {"queue": "bulk"}}
+    held["bulk"] = bulk | {"cursor": api.ok("POST", "/v1/jobs:cancel", bulk | {"dry_run": True})["start_cursor"]}
+    api.ok("POST", "/v1/jobs:cancel", held["bulk"])
+
+
+def _write_format_8_keys_and_parents(api: Caller, held: dict[str, Any]) -> None:
+    """Leave a running job that has been replaced, two tasks that share a key, and parents and a flow whose work has failed or stopped."""
+    api.create("replaced", job_key="document-1", **LONG)
+    (held["replaced"],) = api.claim("replaced")
+    held["successor"] = api.create("replaced", job_key="document-1", on_conflict="replace", delay_s=30_000_000)
+    for task in ("index", "preview"):
+        api.create("shared-key", job_key="document-1", on_conflict="replace", delay_s=3_000, max_delay_s=4_000, labels={"task": task})
+
+    held["strict_parent"] = api.create("strict-parent", wait_for_children=True)
+    for _ in range(2):
+        api.create("strict-children", parent=held["strict_parent"])
+    api.ok("POST", f"/v1/jobs/{held['strict_parent']}:close")
+    api.end(api.claim("strict-children")[0], "fatal_failure", error="unreadable")
+
+    discarded = api.create("discarded-parent", wait_for_children=True)
+    api.create("stopping-child", parent=discarded, **LONG)
+    (held["stopping_child"],) = api.claim("stopping-child")
+    api.ok("DELETE", f"/v1/jobs/{discarded}")
+    api.ok("POST", f"/v1/jobs/{discarded}:discard", {"finished": True})
+
+    flow = api.create("given-up", tasks={"hopeless": {}})
+    (task,) = api.claim("hopeless")
+    api.end(task, "fatal_failure", error="unreadable")
+    api.ok("DELETE", f"/v1/jobs/{flow}")
+    held["task_of_cancelled_flow"] = task["job_id"]
+
+
+def _write_format_8_schedules(api: Caller, held: dict[str, Any]) -> None:
+    """Leave a schedule at a fixed local time with a deleted run, and the waiting runs of a deleted schedule that had a limit."""
+    held["puts"]["local"] = {"cron": "0 11 * * *", "time_zone": "Europe/Berlin", "job_template": {"queue": "local", "retention_s": 86_400}}
+    api.ok("PUT", "/v1/schedules/local", held["puts"]["local"])
+    held["backfill"] = {"from": "2027-01-01T00:00:00Z", "to": "2027-01-03T00:00:00Z"}
+    api.ok("POST", "/v1/schedules/local:backfill", held["backfill"])
+    runs = api.claim("local", 2)
+    for run in runs:
+        api.end(run, "succeeded")
+    api.ok("POST", f"/v1/jobs/{runs[0]['job_id']}:discard", {"finished": True})
+    api.ok("PUT", "/v1/schedules/retired", {"cron": "0 3 * * *", "max_concurrency": 1, "job_template": {"queue": "retired"}})
+    api.ok("POST", "/v1/schedules/retired:backfill", held["backfill"])
+    api.ok("DELETE", "/v1/schedules/retired")
 
 
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
