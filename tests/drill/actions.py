@@ -3,11 +3,11 @@
 To add an action, write a function that takes the `Scene`, and decorate it with `@action(LANE)`. The first line of its docstring is its name
 in the table. Each lane runs its actions one at a time, in an order that the seed chooses, while the other lanes run theirs. So an action
 may stop only what its lane owns, and must put it back. It returns False if it found nothing to strike, which is not a failure.
+An action that needs a data format names it as `since`, and is omitted on a cluster that has an earlier one.
 """
 
 from __future__ import annotations
 
-import json
 import random
 import signal
 import sqlite3
@@ -80,11 +80,13 @@ class Scene:
 
 Action = Callable[[Scene], bool | None]
 LANES: Final[dict[str, list[Action]]] = defaultdict(list)
+FIRST_FORMATS: Final[dict[Action, int]] = {}
 
 
-def action(lane: str) -> Callable[[Action], Action]:
+def action(lane: str, *, since: int = 0) -> Callable[[Action], Action]:
     def register(function: Action) -> Action:
         LANES[lane].append(function)
+        FIRST_FORMATS[function] = since
         return function
 
     return register
@@ -598,12 +600,7 @@ def upgrade(scene: Scene) -> None:
     deployment = scene.deployment
     for name in scene.rng.sample(deployment.cluster.names, 3):
         deployment.restart_node(name, is_upgrade=True)
-
-    def has_switched() -> bool:
-        cluster = json.loads(deployment.insist(lambda: deployment.admin.request("GET", "/v1/cluster")))
-        return {group["format"] for group in cluster["groups"]} == {NEWEST_FORMAT}
-
-    deployment.wait("the cluster switches formats", has_switched, pause_s=0.25)
+    deployment.wait("the cluster switches formats", lambda: deployment.data_format() == NEWEST_FORMAT, pause_s=0.25)
     for process in scene.rng.sample(deployment.processes, len(deployment.processes)):
         with process.lock:
             process.stop()

@@ -20,10 +20,20 @@ _OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
 _RETRY_OVER_QUOTA: Final = re.compile(
     r"celery\.exceptions\.Reject: .*wheelsched rejected the request: .*(its limit|max_pending|creates_per_s)"
 )
+# The bank declines the example's refunds to a closed account, and Celery warns of the user that the drill's namespaces give it.
+_DESERVED_WARNINGS: Final = re.compile("in queue transfer is dead .* HTTP Error 402|SecurityWarning: .* superuser")
+_STALL_WARNINGS: Final = re.compile(
+    r"_slow\b|loop_blocked|node_(degraded|cut_off|stale)|store_congested|settings_may_be_old|lease_lost|heartbeat.failed|claim.failed"
+    r"|timed? ?out|waits up to|will keep trying|database is locked",
+    re.IGNORECASE,
+)
 _ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
 # A deployment or a failed node makes a job time out two or three times at most. This many timeouts mean that the machine is overloaded.
 OVERLOAD_TIMEOUTS: Final = 6
 REWIND: Final = "restore or forced promotion"
+BACKFILL: Final = "backfill with again"
+# Even with a retention of 0, a job is kept for this long.
+_RETENTION_S_MIN: Final = 60
 
 
 class Finding(NamedTuple):
@@ -140,12 +150,23 @@ def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:
         cancellation = cancelled.get(run.job) or cancelled.get(run.reference)
         if cancellation and run.index > cancellation.index and run.attempt > cancellation.attempt:
             yield Finding("started after its cancellation", run.job, f"attempt {run.attempt}")
+    for event in evidence.of_kind["withdrawn"]:
+        if evidence.runs.get(event.job):
+            yield Finding("ran although it was cancelled as not started", event.job)
+    for event in evidence.of_kind["children_due"]:
+        for run in evidence.runs.get(event.job, ()):
+            returned = {end.job for end in evidence.of_kind["ended"] if end.outcome == "returned" and end.index < run.started.index}
+            if missing := set(event.children) - returned:
+                yield Finding("a parent ran before its children had succeeded", event.job, ", ".join(sorted(missing)))
 
 
 def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
     """Return which of the causes in docs/guarantees.md made a job run again, or None if none did."""
     if evidence.rewinds(after=earlier.started.index, before=later.started.index):
         return REWIND
+    for event in evidence.of_kind["backfilled_again"]:
+        if later.started.job in event.jobs and earlier.started.index < event.index < later.started.index:
+            return BACKFILL
     if evidence.redrives(later.started.job, after=earlier.started.index, before=later.started.index):
         return "redrive"
     if earlier.outcome("reported") in ("succeeded", "fatal_failure", "cancelled"):
@@ -164,11 +185,14 @@ def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
             cause, first, second = cause_of_repeat(evidence, earlier, later), earlier.started, later.started
             if cause is None:
                 yield Finding("ran again after a confirmed outcome", job, earlier.outcome("reported") or "")
-            if first.key != second.key:
+            if cause == BACKFILL:  # a new job with the same id, whose work a receiver must not take for a duplicate
+                if first.key == second.key:
+                    yield Finding("a repeated backfill kept its idempotency key", job, first.key)
+            elif first.key != second.key:
                 yield Finding("idempotency key changed", job, f"{first.key}, then {second.key}")
             if first.is_fenced and first.token == second.token:
                 yield Finding("fencing token repeated", job, str(first.token))
-            elif cause == REWIND:  # the job's attempts and steps were undone too
+            elif cause in (REWIND, BACKFILL):  # the job's attempts and steps were undone too
                 saved = set()
                 continue
             elif first.is_fenced and first.attempt > second.attempt and not evidence.redrives(job, before=max(first.index, second.index)):
@@ -234,6 +258,57 @@ def logs_hide_the_card(evidence: Evidence) -> Iterator[Finding]:
             yield Finding("card number in a job log", log.job)
 
 
+def options_held(evidence: Evidence) -> Iterator[Finding]:
+    """8. Each job followed its own retry delays and retention, its latest change and its replacement, and ended as the manual says."""
+    for event in evidence.of_kind["retried"]:
+        *passed_s, pending_s = event.delays_s
+        is_planned = event.planned_s is not None and abs(event.planned_s - pending_s) <= ROUNDING_S and len(event.waits_s) == len(passed_s)
+        if not is_planned or any(wait_s < delay_s - ROUNDING_S for wait_s, delay_s in zip(event.waits_s, passed_s, strict=True)):
+            yield Finding("wrong retry delays", event.job, f"{[*event.waits_s, event.planned_s]} instead of {event.delays_s}")
+    for event in evidence.of_kind["deleted"]:
+        if event.finished_at and (age_s := event.at - event.finished_at) < max(event.retention_s, _RETENTION_S_MIN) - ROUNDING_S:
+            yield Finding("deleted before its retention had ended", event.job, f"after {age_s:.1f} s")
+    for event in evidence.of_kind["value_due"]:
+        if any(run.started.value != event.value for run in evidence.runs.get(event.job, ())):
+            yield Finding("ran with another payload than the stored one", event.job, f"which is {event.value}")
+    for event in evidence.of_kind["replaced"]:
+        # Fencing tokens rise within a key, so they give the order of the claims.
+        old, new = ([run.started.token for run in evidence.runs.get(job, ())] for job in (event.job, event.successor))
+        if old and new and max(old) > min(new):
+            yield Finding("a replaced job was retried after its successor had started", event.job)
+    for event in evidence.of_kind["checked"]:
+        if event.found != event.expected:
+            yield Finding(event.problem, event.job, f"{event.found} instead of {event.expected}")
+
+
+def batches_kept_jobs_apart(evidence: Evidence) -> Iterator[Finding]:
+    """9. No batch was too large or held a retry, and only a shared call that raised was repeated, with each job alone."""
+    previous: dict[tuple[str, int], Event] = {}
+    for call in evidence.of_kind["batch"]:
+        is_shared = len(call.runs) > 1
+        if len(call.runs) > call.max_size:
+            yield Finding("a batch was too large", call.runs[0][0], f"{len(call.runs)} jobs")
+        for job, token, attempt in call.runs:
+            if is_shared and attempt > 1:
+                yield Finding("a retry shared a batch", job)
+            if (earlier := previous.get((job, token))) and (is_shared or len(earlier.runs) == 1 or not earlier.raises):
+                yield Finding("a batch handler got an attempt twice", job)
+            previous[job, token] = call
+
+
+def health_raised_no_warning(evidence: Evidence) -> Iterator[Finding]:
+    """10. No process logged a warning in the healthy phase, unless the machine was too busy for that phase to be healthy."""
+    if not was_overloaded(evidence):
+        for event in evidence.of_kind["warned"]:
+            if not _DESERVED_WARNINGS.search(event.text):
+                yield Finding("a warning in the healthy phase", event.name, event.text)
+
+
+def was_overloaded(evidence: Evidence) -> bool:
+    """Return whether a warning of the healthy phase shows that some process had stalled, which can cause any other warning."""
+    return any(_STALL_WARNINGS.search(event.text) for event in evidence.of_kind["warned"])
+
+
 RULES: Final[tuple[Callable[[Evidence], Iterator[Finding]], ...]] = (
     books_balance,
     accepted_work_happened,
@@ -242,6 +317,9 @@ RULES: Final[tuple[Callable[[Evidence], Iterator[Finding]], ...]] = (
     retry_policies_held,
     dead_letters_are_deserved,
     logs_hide_the_card,
+    options_held,
+    batches_kept_jobs_apart,
+    health_raised_no_warning,
 )
 
 

@@ -207,9 +207,9 @@ class Deployment:
                 lambda process=process: process.exit_code is not None or self.record.find(since, kind="ready", pid=process.pid),
             )
 
-    def restart_exited(self) -> None:
-        """Start each process that has exited by itself, as a service manager would."""
-        for process in self.processes:
+    def restart_exited(self, *processes: Process) -> None:
+        """Start each of these processes, or of the application's, that has exited by itself, as a service manager would."""
+        for process in processes or self.processes:
             if process.lock.acquire(blocking=False):
                 try:
                     if (code := process.exit_code) is not None:
@@ -230,6 +230,11 @@ class Deployment:
             return all(self.cluster.ask(name, "/readyz") for name in self.cluster.names)
 
         self.wait("all nodes are ready", are_ready, pause_s=0.25)
+
+    def data_format(self) -> int:
+        """Return the data format that every group has reached."""
+        cluster = json.loads(self.insist(lambda: self.admin.request("GET", "/v1/cluster")))
+        return min(group["format"] or 0 for group in cluster["groups"])
 
     @property
     def restartable_nodes(self) -> tuple[str, ...]:

@@ -19,6 +19,8 @@ UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUE
 # A refund's failed transfer has been escalated to support, so neither it nor its flow is redriven.
 NOT_REDRIVEN: Final = ("transfer", "refunds")
 REDRIVE_ROUNDS: Final = 3
+# The queues of `trials.py`. Their jobs end as their scripts say, which their actions check, and so the operator leaves them alone.
+TRIAL_PREFIX: Final = "trial-"
 
 
 class Operator:
@@ -73,6 +75,8 @@ class Operator:
         for client in self._deployment.clients.values():
             # A summary goes last, so that it waits for its invoices again.
             for job in sorted(self.jobs(client, status="DEAD"), key=lambda job: job.queue == "summaries"):
+                if job.queue.startswith(TRIAL_PREFIX):
+                    continue
                 # A Celery task knows only its own id, which is its job's key.
                 facts = {"job": job.job_key if job.queue == "celery" else job.job_id, "queue": job.queue}
                 if job.queue != "refunds" and (job.job_id, job.version) not in self._deaths:
@@ -128,9 +132,9 @@ class Operator:
             self._deployment.pause(0.3)
 
     def _unfinished(self) -> list[Job]:
-        """Return the unfinished jobs, except the next run of the example's schedule."""
+        """Return the unfinished jobs, except the next run of the example's schedule and any copy that a trial's retry has left."""
         jobs = [job for client in self._deployment.clients.values() for status in UNFINISHED for job in self.jobs(client, status=status)]
-        return [job for job in jobs if job.scheduled_for is None]
+        return [job for job in jobs if job.scheduled_for is None and not job.queue.startswith(TRIAL_PREFIX)]
 
     def _has_outbox_rows(self) -> bool:
         with closing(sqlite3.connect(settings.DATABASE, timeout=STUCK_S)) as db:

@@ -37,6 +37,7 @@ class Process:
         self.name, self.command, self.environment = name, list(command), dict(environment)
         self.lock = threading.RLock()
         self._folder = folder
+        self._log_path, self._log_offset = folder / f"{name}.log", 0
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -50,7 +51,8 @@ class Process:
 
     def start(self, *arguments: str) -> None:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("WHEELSCHED_") or name == "WHEELSCHED_PURE"}
-        with (self._folder / f"{self.name}.log").open("a") as log:
+        with self._log_path.open("a") as log:
+            self._log_offset = log.tell()
             self._process = subprocess.Popen(
                 [*self.command, *arguments],
                 cwd=self._folder,
@@ -59,6 +61,9 @@ class Process:
                 stderr=log,
                 start_new_session=True,
             )
+
+    def log_since_start(self) -> str:
+        return self._log_path.read_bytes()[self._log_offset :].decode(errors="replace")
 
     def signal_group(self, number: signal.Signals) -> None:
         if (pid := self.pid) is not None:

@@ -18,12 +18,22 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `effects_due` | `job`, `steps` | The job has finished, so each of these steps must have had its effect. |
 | `entry_started`, `entry_applied` | `account`, `number`, `token` | A handler began or applied a numbered entry of an account. |
 | `entries_due` | `account`, `count` | The account's jobs have finished, so this many entries must have been applied. |
+| `batch` | `queue`, `runs`, `max_size`, `raises` | A batch handler was called. Each of its runs is a job, a token and an attempt. |
+| `withdrawn` | `job` | A cancellation with `if_not_started` returned 200. |
+| `value_due` | `job`, `value` | After a change, or its rejection, every run of the job must have this `value`. |
+| `replaced` | `job`, `successor` | A running job was replaced by its key. |
+| `children_due` | `job`, `children` | This parent must not start before these jobs have succeeded. |
+| `retried` | `job`, `delays_s`, `waits_s`, `planned_s` | A job with these delays has waited this long between attempts, and waits again. |
+| `deleted` | `job`, `finished_at`, `retention_s` | A job with its own retention was found to be gone. |
+| `backfilled_again` | `jobs` | The operator asked for these deleted runs to be repeated. |
+| `checked` | `job`, `problem`, `expected`, `found` | A node reported `found` where the manual promises `expected`. |
 | `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
 | `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |
 | `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
 | `stalled` | `job`, `queue` | It did not start in the quiet phase, although a worker was waiting. |
 | `rewound` | | A restore or a forced promotion took the cluster back in time. |
+| `warned` | `name`, `text` | A process logged this warning or error in the healthy phase. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
 | `resources` | `pid`, `used` | The first node used this much memory, disk space and open files. |
 | `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |

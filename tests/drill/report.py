@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from tests.drill.audit import RULES, Evidence, Finding, repeats_by_cause
+from tests.drill.audit import RULES, Evidence, Finding, repeats_by_cause, was_overloaded
 from tests.drill.record import Event
 
 HISTORY_LINES_MAX: Final = 40
@@ -29,6 +29,7 @@ def table(evidence: Evidence, findings: Mapping[int, list[Finding]]) -> Iterator
         "dead letters": len(evidence.of_kind["dead"]),
         "job logs read": len(evidence.of_kind["log"]),
         "processes that exited by themselves": len(evidence.of_kind["exited"]),
+        "healthy phases that a busy machine spoiled": int(was_overloaded(evidence)),
     }
     yield from _section("totals", totals, has_sum=False)
     yield from _section("repeated runs, by cause", dict(repeats_by_cause(evidence).most_common()))

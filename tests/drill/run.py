@@ -11,16 +11,19 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from tests.drill import celery_actions, incidents, ledger_actions, step_actions  # noqa: F401 (importing a module registers its actions)
-from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
+# Importing a module registers its actions.
+from tests.drill import batch_actions, celery_actions, incidents, ledger_actions, option_actions, step_actions  # noqa: F401
+from tests.drill.actions import FIRST_FORMATS, LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
 from tests.drill.disasters import DISASTERS
+from tests.drill.healthy import run_healthy_phase
 from tests.drill.operators import Operator
 from tests.drill.quiet import limit_idle_queue, run_quiet_phase
 from tests.drill.resources import tree_with_retention
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
+from wheelsched.model.formats import NEWEST_FORMAT
 
 ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertools.chain(*LANES.values())))
 MONTH_INTERVAL_S: Final = 5
@@ -35,7 +38,6 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
     if retention_s:
         release = tree_with_retention(folder / "tree", retention_s)
     is_upgraded = release is None and upgrade.__name__ in names
-    lanes = {lane: chosen for lane, actions in LANES.items() if (chosen := [each for each in actions if each.__name__ in names])}
     end_s = time.monotonic() + 60 * minutes
     with ExitStack() as stack:
         tree = release_tree(RELEASES[-1]) if is_upgraded else release or ROOT
@@ -45,6 +47,7 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
         deployment.start(*deployment.processes, **({"grace_s": 120, "job_logs": "never"} if is_upgraded else {}))
         deployment.wait("the monthly schedule is stored", lambda: _has_schedule(deployment))
         limit_idle_queue(deployment)
+        lanes = choose_lanes(names, deployment.data_format() if release else NEWEST_FORMAT)
 
         def play(action: Action, rng: random.Random) -> None:
             deployment.record.add("action", name=name_of(action))
@@ -79,6 +82,8 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
 
         if is_upgraded:
             keep_going((play, upgrade, random.Random(f"{seed} upgrade")))
+        if release is None:
+            run_healthy_phase(deployment, operator)
         keep_going(*((play_lane, lane) for lane in lanes))
         deployment.customers.stop()
         deployment.record.add("settling")
@@ -90,6 +95,12 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
                 operator.settle()
         run_quiet_phase(deployment)
         return operator.evidence()
+
+
+def choose_lanes(names: Collection[str], data_format: int) -> dict[str, list[Action]]:
+    """Return the named actions that a cluster with this data format can serve, by lane."""
+    chosen = {each for each, since in FIRST_FORMATS.items() if each.__name__ in names and since <= data_format}
+    return {lane: own for lane, actions in LANES.items() if (own := [each for each in actions if each in chosen])}
 
 
 def _has_schedule(deployment: Deployment) -> bool:

@@ -27,6 +27,19 @@ def dead(**fields):
     return event("dead", **{"queue": "invoices", "error": "ConnectionError", "max_attempts": 3} | fields)
 
 
+def retried(waits_s, planned_s):
+    return event("retried", delays_s=[2, 1, 900], waits_s=waits_s, planned_s=planned_s)
+
+
+def batch(*jobs, attempt=1, raises=False):
+    return event("batch", job=None, runs=[[job, 1, attempt] for job in jobs], max_size=2, raises=raises)
+
+
+def parent_and_child(outcome):
+    child = [started(5, 1, job="child"), event("ended", 5, job="child", outcome=outcome)]
+    return [event("children_due", job="parent", children=["child"]), *child, started(6, 1, job="parent")]
+
+
 # An invoice has saved one step and failed. Its second attempt is running.
 CLEAN = [
     event("ready", job=None),
@@ -80,6 +93,38 @@ VIOLATIONS = [
     (6, "a correct handler's job died in invoices", [dead(error="QuotaExceeded")], []),
     (6, "a correct handler's job died in invoices", [event("fault", 20, fault=faults.BUG), event("redriven"), started(30, 3), dead()], []),
     (7, "card number in a job log", [event("log", text=f"charging card {CARD}")], []),
+    (3, "ran although it was cancelled as not started", [event("withdrawn")], []),
+    (3, "a parent ran before its children had succeeded", parent_and_child("fatal"), []),
+    (
+        3,
+        "a parent ran before its children had succeeded",
+        [*parent_and_child("raised"), event("ended", job="child", outcome="returned")],
+        [],
+    ),
+    (4, "ran again after a confirmed outcome", [*SUCCEEDED, event("backfilled_again", jobs=["job_2"]), started(30, 3)], []),
+    (4, "ran again after a confirmed outcome", [*SUCCEEDED, started(30, 3), event("backfilled_again", jobs=["job_1"])], []),
+    (4, "a repeated backfill kept its idempotency key", [*SUCCEEDED, event("backfilled_again", jobs=["job_1"]), started(30, 1)], []),
+    (10, "a warning in the healthy phase", [event("warned", name="n1", text="[warning] backup_gap")], []),
+    (8, "wrong retry delays", [retried([2, 0.9], 900)], []),
+    (8, "wrong retry delays", [retried([2, 1], 899)], []),
+    (8, "wrong retry delays", [retried([2, 1], 901)], []),
+    (8, "wrong retry delays", [retried([2], 900)], []),
+    (8, "wrong retry delays", [retried([2, 1], None)], []),
+    (8, "deleted before its retention had ended", [event("deleted", finished_at=41, retention_s=0)], []),
+    (8, "deleted before its retention had ended", [event("deleted", finished_at=31, retention_s=70)], []),
+    (
+        8,
+        "ran with another payload than the stored one",
+        [event("value_due", job="b", value="new"), started(1, 1, job="b", value="old")],
+        [],
+    ),
+    (8, "a replaced job was retried after its successor had started", [event("replaced", successor="b"), started(15, 1, job="b")], []),
+    (8, "a backfill missed runs", [event("checked", problem="a backfill missed runs", expected=4, found=3)], []),
+    (9, "a batch was too large", [batch("a", "b", "c")], []),
+    (9, "a retry shared a batch", [batch("a", "b", attempt=2)], []),
+    (9, "a batch handler got an attempt twice", [batch("a", "b"), batch("a")], []),
+    (9, "a batch handler got an attempt twice", [batch("a", raises=True), batch("a")], []),
+    (9, "a batch handler got an attempt twice", [batch("a", "b", raises=True), batch("a", "b")], []),
 ]
 
 
@@ -104,6 +149,17 @@ ALLOWED = {
     "an error after an acknowledgement": [event("ended", 20, outcome="raised"), *ACKNOWLEDGED_TWICE],
     "a retry over a quota": [dead(queue="celery", error="celery.exceptions.Reject: wheelsched rejected the request: its limit is 1")],
     "acknowledged work whose worker was lost": [dead(queue="transfer", error="worker_lost: the lease expired")],
+    "a withdrawn job that never ran": [event("withdrawn", job="job_2")],
+    "a parent whose child has succeeded": parent_and_child("returned"),
+    "a backfill with again": [*SUCCEEDED, event("backfilled_again", jobs=["job_1"]), started(30, 1, key="key_2")],
+    "retries that start late": [retried([50, 1], 900)],
+    "a deletion after the retention": [event("deleted", finished_at=30, retention_s=70)],
+    "a changed job": [event("value_due", job="b", value="new"), started(1, 1, job="b", value="new")],
+    "a replaced job that was retried before its successor started": [event("replaced", successor="b"), started(25, 1, job="b")],
+    "warnings on a busy machine": [event("warned", text="[warning] backup_gap"), event("warned", text="[warning] peers_slow")],
+    "a declined refund": [event("warned", text="ERROR job job_1 in queue transfer is dead after attempt 1: HTTP Error 402")],
+    "a promised result": [event("checked", problem="a backfill missed runs", expected=4, found=4)],
+    "a failed batch whose jobs run alone": [batch("a", "b", raises=True), batch("a", raises=True), batch("b"), batch("c", attempt=2)],
 }
 
 

@@ -1,11 +1,15 @@
-"""The application's processes. They use only the public SDK, and also run on that of the last release.
+"""The application's processes. They use only the public SDK, and all but the scripted workers also run on that of an earlier release.
 
-Importing this package makes that release accept the two newer arguments that the example passes. Neither changes what the example does.
+Importing this package gives that release the two newer arguments and the log handler that the example uses. None changes what it does.
 """
 
 import inspect
+import logging
 
 from wheelsched import worker
+
+if not hasattr(worker, "JobLogHandler"):  # Such a release collects a job's log by itself.
+    worker.JobLogHandler = logging.NullHandler
 
 if "or_local" not in inspect.signature(worker.current_job).parameters:
 

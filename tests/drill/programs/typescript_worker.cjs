@@ -1,17 +1,13 @@
 // The second tenant's monthly run, with the same queues and keys as the example's. It records what python_worker.py does.
 
-const { appendFileSync, existsSync, readFileSync, unlinkSync } = require("node:fs");
+const { existsSync, readFileSync, unlinkSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Client, FatalError, Worker } = require("wheelsched");
+const { record } = require("./record.cjs");
 
 const { DRILL_FOLDER: folder, BILLING_PROVIDER_URL: providerUrl, BILLING_LEASE_S: leaseS } = process.env;
 const options = JSON.parse(process.env.DRILL_JOB_OPTIONS);
 const client = new Client();
-
-function record(kind, job, fields) {
-  const event = { kind, at: Date.now() / 1000, job: job?.jobId, token: job?.fencingToken, ...fields };
-  appendFileSync(`${folder}/record.jsonl`, `\n${JSON.stringify(event)}\n`);
-}
 
 function take(job, name) {
   const point = `ts-${job.queue}.${name}`;
