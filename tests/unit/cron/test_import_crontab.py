@@ -182,7 +182,7 @@ def test_mail_variables_are_told_and_not_kept() -> None:
 def test_a_random_delay_becomes_jitter() -> None:
     plan = read_crontab("1 2 * * * a\nRANDOM_DELAY=45\n1 2 * * * b\n", the_settings())
     assert [schedule.spec().get("jitter_s") for schedule in plan.schedules] == [None, 2_700]
-    assert "RANDOM_DELAY=soon is not a number" in str(read_crontab("RANDOM_DELAY=soon\n", the_settings()).problems[0])
+    assert "line 1: RANDOM_DELAY is not a number" in str(read_crontab("RANDOM_DELAY=soon\n", the_settings()).problems[0])
     assert "jitter_s would be 90000" in refusal(read_crontab("RANDOM_DELAY=1500\n1 2 * * * b\n", the_settings()))
 
 
@@ -354,3 +354,30 @@ def test_an_entry_below_too_many_variables_is_rejected():
     plan = read_crontab("".join(f"NAME_{number}=x\n0 * * * * /bin/task{number}\n" for number in range(201)), the_settings())
     assert len(plan.schedules) == 200
     assert [problem.what for problem in plan.problems] == ["201 variables are set above this entry, but the limit is 200"]
+
+
+@pytest.mark.parametrize("system", [False, True])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "DB PASSWORD=hunter2",
+        "PASSWORD: hunter2",
+        "PASSWORD hunter2 and 3 more words",
+        "PASSWORD: a$hunter2",
+        "export  PASSWORD = hunter2",
+        "2FA_KEY=hunter2",
+        "2FA_KEY=hunter2 3 * * * x",
+        "@KEY=hunter2",
+        "=hunter2",
+        'hunter2"',
+        "CRON_TZ=UTC PASSWORD=hunter2",
+        "RANDOM_DELAY=5 PASSWORD=hunter2",
+        "0 3 * * PASSWORD=hunter2 backup",
+        "0 3 * * /bin/backup --password hunter2",
+        "0 3 * * * %hunter2",
+    ],
+)
+def test_a_problem_does_not_repeat_what_may_be_a_secret(line: str, system: bool) -> None:
+    plan = read_crontab(f"{line}\n0 4 * * * root report\n", the_settings(), system=system)
+    assert plan.has_bad_lines and plan.problems[0].place == "line 1"
+    assert "hunter2" not in str(plan.document())

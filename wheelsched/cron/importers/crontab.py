@@ -22,7 +22,6 @@ from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
 from wheelsched.cron.importers.fields.crontab import VARIABLES
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings, ScheduleToImport
-from wheelsched.cron.importers.typed_fields import quoted
 
 DEFAULT_QUEUE: Final = "cron"
 _VARIABLE: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*)""")
@@ -36,6 +35,7 @@ _COMMAND: Final = re.compile(r"(?:[^%\\]|\\.|\\\Z)*", re.DOTALL)
 _PERCENT: Final = re.compile(r"\\?%")
 _FLAGS: Final = re.compile(r"(?:-[nqs]+[ \t]+)+(?=\S)")
 _EXPORT: Final = re.compile(r"export\s+(\w+)=")
+_PLACEHOLDER: Final = re.compile(r"\$\{?\w+\}?|\{\{|\{%|<%")
 _SHELL_VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Cron gives every command these, whether or not the file sets them.
 _STANDARD_VARIABLES: Final = {"SHELL", "PATH", "HOME", "LOGNAME"}
@@ -201,11 +201,13 @@ def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: st
     if _is_entry(value.partition(" ")[2]):
         raise ImportEntryRejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
     if name == "CRON_TZ":
+        if _BLANKS.search(value):
+            raise ImportEntryRejected("the value of CRON_TZ has several words", "write only the zone's name, such as Europe/Berlin")
         reading.zone = value.removeprefix(":") or None
         collector.note(place, f"CRON_TZ={value} is the time zone of the entries below it")
     elif name == "RANDOM_DELAY":
         if not re.fullmatch("[0-9]{1,9}", value):
-            raise ImportEntryRejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it")
+            raise ImportEntryRejected("RANDOM_DELAY is not a number of minutes", "correct it")
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
     elif name in reading.variables:
@@ -230,14 +232,14 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
         warnings.append("dropped the leading '-', which only kept the run out of syslog")
     time, rest = _split(line, system=reading.system)
     _check_shape(time, rest, line)
-    user, command = _user_and_command(reading, rest, line)
+    user, command = _user_and_command(reading, rest)
     flags = "" if (found := _FLAGS.match(command)) is None else found[0]
     command = command.removeprefix(flags)
     if "n" in flags or "q" in flags:
         warnings.append("dropped the flag -n or -q before the command, which only concerns cron's mail or log")
     command, stdin = split_percent(command)
     if not command:
-        raise ImportEntryRejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
+        raise ImportEntryRejected("the entry has no command before the first %", "write the command, or \\% for a percent sign")
     name = name_with_digest(command_slug(command), "\0".join((user or "", command, stdin or "")), prefix=collector.settings.prefix)
     if time[0].startswith("@") and time[0].lower() not in (*MACROS, "@every"):
         # `@reboot` often repeats a scheduled command, and must not take a number. A mistyped macro could be any of the repeats.
@@ -302,11 +304,13 @@ def _variables_check(reading: _ParserState) -> str:
 
 
 def _check_shape(time: list[str], rest: str, line: str) -> None:
+    """Reject a line that is not shaped like an entry. It may be a mistyped assignment of a secret, so no message quotes it."""
     if odd := re.search(r"[^ -~]", " ".join(time)):
         raise ImportEntryRejected(
             f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields"
         )
-    if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
+    fields = [word for word in time if looks_like_field(word)]
+    if placeholder := _PLACEHOLDER.search(" ".join(time)) if fields and "=" not in "".join(time) else _PLACEHOLDER.match(line):
         raise ImportEntryRejected(
             f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l"
         )
@@ -314,10 +318,13 @@ def _check_shape(time: list[str], rest: str, line: str) -> None:
         raise ImportEntryRejected("a list must not contain spaces", "remove them from around the commas")
     if line.startswith("@") and re.match(r"\*(?:/\d+)?\s", rest):
         raise ImportEntryRejected(f"{time[0]} is followed by the time field {rest.split()[0]!r}", "write either a macro or five fields")
-    if not line.startswith("@") and (len(time) < 5 or not any(map(looks_like_field, time))):
+    # Later messages quote the time, so most of its words must be fields.
+    if "=" in "".join(time) or (not line.startswith("@") and (len(time) < 5 or len(fields) < 3)):
         count = len(list(takewhile(looks_like_field, time)))
+        if not count:
+            raise ImportEntryRejected("the line is neither an entry nor a variable", f"{_FORMAT}, and a variable is: NAME=value")
         raise ImportEntryRejected(
-            f"{quoted(line)} has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
+            f"the entry has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
         )
 
 
@@ -344,15 +351,15 @@ def _unknown_macro(macro: str) -> ImportEntryRejected:
     return ImportEntryRejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(MACROS))}, or @every 1h30m")
 
 
-def _user_and_command(reading: _ParserState, rest: str, line: str) -> tuple[str | None, str]:
+def _user_and_command(reading: _ParserState, rest: str) -> tuple[str | None, str]:
     if not reading.system:
         if not rest:
-            raise ImportEntryRejected(f"{line!r} has no command", _FORMAT)
+            raise ImportEntryRejected("the entry has no command", _FORMAT)
         return None, rest
     match = _USER.fullmatch(rest)
     if match is None or not match["command"]:
         raise ImportEntryRejected(
-            f"{line!r} has no user and command", "a system entry is: minute hour day month weekday user command; or give --user-format"
+            "the entry has no user and command", "a system entry is: minute hour day month weekday user command; or give --user-format"
         )
     return match["user"], match["command"]
 
