@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import Iterator
 from functools import partial
 
@@ -48,7 +49,16 @@ def call(no_pauses: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytes
 
 
 @pytest.fixture
-def call_import(call: Call, monkeypatch: pytest.MonkeyPatch) -> Call:
-    """The same for `import`, on 2026-11-05."""
+def no_node(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Point commands at a port that refuses connections, so that an import's preview finds no node."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("WHEELSCHED_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        yield
+
+
+@pytest.fixture
+def call_import(call: Call, no_node: None, monkeypatch: pytest.MonkeyPatch) -> Call:
+    """The same as `call` for `import`, on 2026-11-05."""
     monkeypatch.setattr(common, "now_ms", lambda: NOW_MS)
     return partial(call, "import")

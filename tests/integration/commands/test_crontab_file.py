@@ -161,6 +161,6 @@ def test_a_program_that_cannot_start_is_a_usage_error(call, tmp_path, content, m
     assert code == 2 and advice in error
 
 
-def test_the_importer_points_to_the_guide(call, tmp_path):
+def test_the_importer_points_to_the_guide(call_import, tmp_path):
     (path := tmp_path / "crontab").write_text(TEXT)
-    assert "`wheelsched crontab nightly FILE`; see docs/crontab.md" in call("import", "crontab", str(path), "--queue", "nightly")[2]
+    assert "`wheelsched crontab nightly FILE`; see docs/crontab.md" in call_import("crontab", str(path), "--queue", "nightly")[2]

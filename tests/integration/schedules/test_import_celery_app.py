@@ -100,7 +100,7 @@ def run_import(folder, *arguments):
 
 
 @pytest.mark.slow
-def test_the_plan_has_the_schedule_that_beat_would_run(tmp_path):
+def test_the_plan_has_the_schedule_that_beat_would_run(tmp_path, no_node):
     (tmp_path / "shop").mkdir()
     for name, text in {"__init__": "", "celery": SHOP, "tasks": TASKS}.items():
         (tmp_path / "shop" / f"{name}.py").write_text(text)

@@ -79,6 +79,12 @@ def test_the_plan_is_told_and_nothing_is_created(call_import: Call, schedules: S
     assert "2 schedules, 1 problem" in out and "nothing was created; use --apply to create the schedules" in out
 
 
+def test_a_preview_without_a_node_says_what_it_could_not_check(call_import: Call, crontab: Path) -> None:
+    crontab.write_text(CRONTAB.replace("@reboot", "#"))
+    code, out, err = call_import("crontab", crontab, "--json")
+    assert code == 0 and "taken" not in json.loads(out) and "does not show taken names or conflicts" in err
+
+
 def test_json_is_one_document(call_import: Call, crontab: Path) -> None:
     code, out, _ = call_import("crontab", crontab, "--json", "--shadow", "--queue", "ops", "--prefix", "web1-", "--zone", "Europe/Berlin")
     plan = json.loads(out)

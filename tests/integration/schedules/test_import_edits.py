@@ -24,14 +24,14 @@ class Team:
     def __init__(self, url, call, file):
         self.url, self.call, self.file = url, call, file
 
-    def import_text(self, importer, text, *options):
+    def import_text(self, importer, text, *options, apply=True):
         self.file.write_text(text)
-        return self.call("import", importer, str(self.file), "--zone", "UTC", "--apply", "--url", self.url, *options)[:2]
+        return self.call("import", importer, str(self.file), "--zone", "UTC", *["--apply"] * apply, "--url", self.url, *options)[:2]
 
-    def import_jobs(self, *options, names="a", **spec):
+    def import_jobs(self, *options, names="a", apply=True, **spec):
         spec = {"schedule": "7 * * * *", "jobTemplate": JOB} | spec
         jobs = [{"kind": "CronJob", "metadata": {"name": name, "namespace": "p"}, "spec": spec} for name in names]
-        return self.import_text("k8s-cronjob", json.dumps({"kind": "List", "items": jobs}), *options)
+        return self.import_text("k8s-cronjob", json.dumps({"kind": "List", "items": jobs}), *options, apply=apply)
 
     def schedules(self, *arguments):
         code, out, err = self.call("schedules", *arguments, "--url", self.url)
@@ -166,3 +166,27 @@ def test_a_schedule_that_has_become_a_flow_is_not_pruned(team, _):
     team.import_jobs(names="ab")
     team.schedules("set", "p.b", "--tasks", '{"load": {}}')
     assert team.import_jobs("--prune")[0] == 0 and list(team.stored()) == ["p.a", "p.b"]
+
+
+@in_thread
+def test_a_preview_finds_what_the_import_will_find_and_changes_nothing(team, _):
+    team.import_jobs(names="abc")
+    team.schedules("set", "p.b", "--cron", "8 * * * *")
+    team.schedules("put", "p.d", "--queue", "own", "--every", "1h")
+    before, changed = team.stored(), {"names": "abd", "schedule": "9 * * * *"}
+    code, out = team.import_jobs(apply=False, **changed)
+    assert code == 1 and "would not be stored: p.d: a schedule that was not imported has this name" in out
+    code, out = team.import_jobs("--json", apply=False, **changed)
+    assert code == 1 and team.stored() == before
+    preview, outcome = json.loads(out), json.loads(team.import_jobs("--json", **changed)[1])
+    for document in (preview, outcome):
+        assert (document["taken"], document["conflicts"], document["gone"]) == (["p.d"], {"p.b": ["times"]}, ["p.c"])
+
+
+@in_thread
+def test_a_preview_names_the_surplus_schedule_that_the_import_deletes(team, _):
+    team.import_text("crontab", "1 2 * * * sweep\n3 4 * * * sweep\n")
+    first, second = team.stored()
+    code, out = team.import_text("crontab", "3 4 * * * sweep\n", apply=False)
+    assert code == 0 and f"{second}: no longer in the source, so --apply would delete" in out
+    assert list(team.stored()) == [first, second]

@@ -1,10 +1,10 @@
-"""`wheelsched import … --apply`: store a plan's schedules, and delete those that the source no longer has."""
+"""`wheelsched import … --apply`: store a plan's schedules, and delete those that the source no longer has. A preview decides alike."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from wheelsched.cli.importing.common import counted
@@ -12,6 +12,7 @@ from wheelsched.cli.importing.merge import merge, with_record
 from wheelsched.cli.shared.batch_requests import concurrently, is_rejection, stop
 from wheelsched.cli.shared.errors import CommandFailed, failure_of
 from wheelsched.cli.shared.options import CommandContext
+from wheelsched.cli.shared.output import Output
 from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, VersionMismatch, WheelschedError
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from wheelsched.cron.importers import ImportPlan, ScheduleToImport
 
 _TRIES: Final = 3
+_PREVIEW_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +61,10 @@ class ImportOutcome:
     def is_complete(self, plan: ImportPlan) -> bool:
         return not (plan.problems or self.refused or self.taken or self.conflicts or self.stopped)
 
+    def preview_document(self) -> dict[str, Any]:
+        document = {name: value for name, value in self.document().items() if name not in ("applied", "refused", "deleted")}
+        return document | {"would_delete": self.deleted}
+
     def document(self) -> dict[str, Any]:
         refused = [{"name": name, "problem": problem} for name, problem in self.refused]
         lists = {"taken": list(self.taken), "live": self.live, "gone": self.gone, "deleted": self.deleted, "kept": self.kept}
@@ -90,7 +96,19 @@ def apply_plan(session: CommandContext, plan: ImportPlan, mode: ApplyMode) -> Im
         outcome.stopped = stop(error, f"{len(outcome.applied)} schedules stored", hint)
         return outcome
     outcome.taken |= {write.schedule.name: "somebody else keeps changing it; repeat the command" for write in writes}
-    _delete_obsolete(session, plan, there, outcome, mode)
+    obsolete = _find_obsolete(plan, there, {schedule["name"] for schedule in outcome.applied}, outcome, mode)
+    _delete(session, [there[name] for name in obsolete], outcome)
+    return outcome
+
+
+def preview_plan(session: CommandContext, plan: ImportPlan, mode: ApplyMode) -> ImportOutcome:
+    """Return what `apply_plan` would leave alone or delete. Raise the error of a request if the schedules cannot be read quickly."""
+    session = replace(session, remote=session.remote.with_timeout(timeout_s=_PREVIEW_TIMEOUT_S, retries=0))
+    there, outcome = _existing_schedules(session, plan), ImportOutcome()
+    writes = [write for schedule in plan.schedules if (write := _decide(plan, schedule, there.get(schedule.name), mode, outcome))]
+    if not (mode.strict and (outcome.taken or outcome.conflicts)):
+        outcome.edited = {write.schedule.name: list(write.kept) for write in writes if write.kept}
+        outcome.deleted = _find_obsolete(plan, there, {write.schedule.name for write in writes}, outcome, mode)
     return outcome
 
 
@@ -218,14 +236,13 @@ def _is_of(plan: ImportPlan, schedule: Mapping[str, Any]) -> bool:
     return plan.mark is not None and _mark(schedule) == plan.mark
 
 
-def _delete_obsolete(session: CommandContext, plan: ImportPlan, there: Mapping[str, Any], outcome: ImportOutcome, mode: ApplyMode) -> None:
-    """Delete existing schedules that duplicate a newly imported one and, with `prune`, those that the source no longer has.
+def _find_obsolete(plan: ImportPlan, there: Mapping[str, Any], put: set[str], outcome: ImportOutcome, mode: ApplyMode) -> list[str]:
+    """Return the existing schedules that duplicate one in `put` and, with `prune`, those that the source no longer has.
 
-    `there` has the existing schedules by name. With `shadow`, only shadow schedules, which run nothing, may be deleted. The results are
-    recorded in `outcome`.
+    `there` has the existing schedules by name. With `shadow`, only shadow schedules, which run nothing, may be deleted. Those that must
+    stay are recorded in `outcome`.
     """
-    planned = {schedule.name for schedule in plan.schedules}
-    put = {schedule["name"] for schedule in outcome.applied}
+    planned, obsolete = {schedule.name for schedule in plan.schedules}, []
     with_problem = {name for problem in plan.problems for name in problem.names}
     is_complete = not plan.unidentified
     for name, schedule in there.items():
@@ -242,6 +259,13 @@ def _delete_obsolete(session: CommandContext, plan: ImportPlan, there: Mapping[s
         if not is_double and not (mode.prune and planned):
             outcome.gone.append(name)
             continue
+        obsolete.append(name)
+    return obsolete
+
+
+def _delete(session: CommandContext, schedules: Sequence[Mapping[str, Any]], outcome: ImportOutcome) -> None:
+    for schedule in schedules:
+        name = schedule["name"]
         try:
             with suppress(NotFound):
                 session.remote.call("DELETE", _path(name), headers=_if_match(schedule["version"]))
@@ -261,23 +285,39 @@ def _is_replaced(plan: ImportPlan, name: str, schedule: Mapping[str, Any]) -> bo
     return any(first in (one.name, _first(plan, one.name)) and (one.cron, one.every_s, one.time_zone) == times for one in plan.schedules)
 
 
+def report_preview(output: Output, plan: ImportPlan, outcome: ImportOutcome) -> None:
+    _report_left_alone(output, outcome, "would not be stored", "would keep")
+    _report_others(output, plan, outcome, "no longer in the source, so --apply would delete this")
+
+
 def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOutcome, *, shadow: bool) -> None:
     output = session.output
     for name, problem in outcome.refused:
         output.say(f"rejected: {name}: {problem.get('detail')}")
-    for name, why in outcome.taken.items():
-        output.say(f"not stored: {name}: {why}")
-    for name, fields in outcome.conflicts.items():
-        remedy = "make the two agree, or take the source's values with --overwrite"
-        output.say(
-            f"not stored: {name}: it was changed after it was imported, and conflicts with the source in {', '.join(fields)}; {remedy}"
-        )
-    for name, fields in outcome.edited.items():
-        output.say(f"{name}: kept what was changed after it was imported: {', '.join(fields)}")
+    _report_left_alone(output, outcome, "not stored", "kept")
     mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
     output.say(f"{counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
     if outcome.unchanged:
         output.say(f"{outcome.unchanged} of them already had this definition")
+    _report_others(output, plan, outcome, "no longer in the source, so deleted")
+    if not outcome.is_complete(plan):
+        live = "; those that were stored are live, so remove only them from the old scheduler" if outcome.applied and not shadow else ""
+        output.say(f"the import is incomplete{live}")
+    elif outcome.applied and not shadow:
+        output.say("the schedules are live; stop the old scheduler, or jobs will run twice")
+
+
+def _report_left_alone(output: Output, outcome: ImportOutcome, not_stored: str, kept: str) -> None:
+    for name, why in outcome.taken.items():
+        output.say(f"{not_stored}: {name}: {why}")
+    for name, fields in outcome.conflicts.items():
+        conflict = f"it was changed after it was imported, and conflicts with the source in {', '.join(fields)}"
+        output.say(f"{not_stored}: {name}: {conflict}; make the two agree, or take the source's values with --overwrite")
+    for name, fields in outcome.edited.items():
+        output.say(f"{name}: {kept} what was changed after it was imported: {', '.join(fields)}")
+
+
+def _report_others(output: Output, plan: ImportPlan, outcome: ImportOutcome, deleted: str) -> None:
     empty = "the source is now empty, so delete them manually if that is intended"
     kept = "kept unchanged, because the entry in the source has a problem"
     if plan.unidentified:
@@ -285,13 +325,8 @@ def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOut
     for names, message in (
         (outcome.kept, kept),
         (outcome.live, "already live, so left unchanged; `wheelsched schedules set NAME --shadow` stops one"),
-        (outcome.deleted, "no longer in the source, so deleted"),
+        (outcome.deleted, deleted),
         (outcome.gone, f"no longer in the source, but kept; {'--prune deletes them' if plan.schedules else empty}"),
     ):
         if names:
             output.say(f"{', '.join(names)}: {message}")
-    if not outcome.is_complete(plan):
-        live = "; those that were stored are live, so remove only them from the old scheduler" if outcome.applied and not shadow else ""
-        output.say(f"the import is incomplete{live}")
-    elif outcome.applied and not shadow:
-        output.say("the schedules are live; stop the old scheduler, or jobs will run twice")

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from wheelsched.cli.importing import common
-from wheelsched.cli.importing.apply import ApplyMode, apply_plan, report_outcome
+from wheelsched.cli.importing.apply import ApplyMode, apply_plan, preview_plan, report_outcome, report_preview
 from wheelsched.cli.importing.common import check_zone, counted, read_file
 from wheelsched.cli.importing.diff import diff
 from wheelsched.cli.shared.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.shared.options import CommandContext, remote_options
-from wheelsched.cli.shared.output import Output
+from wheelsched.cli.shared.output import Output, print_notice
+from wheelsched.core.errors import WheelschedError
 
 if TYPE_CHECKING:
     from wheelsched.cron.importers import ImportPlan, ImportSettings, ScheduleToImport
@@ -29,6 +30,7 @@ _NAMES_SHOWN: Final = 5
 _PREFIX_LENGTH_MAX: Final = 64
 _PIPE: Final = "-"
 _MINUTE_MS: Final = 60_000
+_NOT_COMPARED: Final = "this preview does not show taken names or conflicts"
 
 
 @click.group("import")
@@ -36,8 +38,8 @@ def imports() -> None:
     """Import schedules from another scheduler.
 
     Each command prints the planned schedules, what cannot be imported, and when the old scheduler would run differently in the coming year.
-    Nothing is created without --apply. The exit code is 1 if an entry has a problem. With --apply, it is also 1 if a name is taken,
-    or if the source conflicts with a change that you made to an imported schedule.
+    Nothing is created without --apply. The exit code is 1 if an entry has a problem, if a name is taken, or if the source conflicts
+    with a change that you made to an imported schedule.
 
     \b
     Example:
@@ -112,7 +114,7 @@ def _plan_options(command: F, *, needs_file: bool = True) -> F:
         **options: Any,
     ) -> Any:
         if prune and not apply:
-            raise click.UsageError("--prune needs --apply; run --apply alone first to see what it would delete")
+            raise click.UsageError("--prune needs --apply; without both, the preview names the schedules that it would delete")
         if source is None and file is not None:
             source = _PIPE if str(file) == _PIPE else str(file.absolute())
         if prune and source == _PIPE:
@@ -241,23 +243,27 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
     print_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)
     failed = bool(plan.problems)
+    mode = ApplyMode(
+        shadow=wanted.shadow, prune=wanted.prune, strict=wanted.strict, overwrite=wanted.overwrite, is_whole_source=wanted.source != _PIPE
+    )
     if plan.has_bad_lines:
         session.output.say("nothing was created, because the other lines may depend on a bad one; correct or remove it")
     elif failed and wanted.strict and wanted.apply:
         session.output.say("nothing was created because of --strict")
     elif wanted.apply:
-        mode = ApplyMode(
-            shadow=wanted.shadow,
-            prune=wanted.prune,
-            strict=wanted.strict,
-            overwrite=wanted.overwrite,
-            is_whole_source=wanted.source != _PIPE,
-        )
         outcome = apply_plan(session, plan, mode)
         document |= outcome.document()
         failed, stopped = not outcome.is_complete(plan), outcome.stopped
         report_outcome(session, plan, outcome, shadow=wanted.shadow)
     elif plan.schedules:
+        try:
+            outcome = preview_plan(session, plan, mode)
+        except (CommandFailed, WheelschedError) as error:
+            print_notice(f"note: the schedules at {session.remote.url} could not be read ({error.code}), so {_NOT_COMPARED}")
+        else:
+            document |= outcome.preview_document()
+            failed = not outcome.is_complete(plan)
+            report_preview(session.output, plan, outcome)
         session.output.say("nothing was created; use --apply to create the schedules, or --apply --shadow for a trial")
     session.output.result(document)
     if stopped is not None:
