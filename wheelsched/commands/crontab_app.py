@@ -61,7 +61,7 @@ async def _find_entry(keeper: CrontabKeeper, job: Job, schedule: str) -> Crontab
         message = f"this run of {schedule} was made for a line that has since been edited or removed; {_RUN_ADVICE}"
         raise Fatal({"type": "NotInCrontab", "message": message}) from None
     except WheelschedError as error:
-        log.warning("crontab_not_stored", error=str(error), code=error.code)
+        log.warning("crontab_not_checked", error=str(error), code=error.code)
         raise Snooze(_UNREAD_WAIT_S, count=False) from None
 
 
@@ -73,7 +73,7 @@ async def _give_way_to_later_run(schedules: CrontabSchedules, job: Job, schedule
     try:
         later_id = await schedules.later_run(schedule, job.labels, after=job.fire_at, before=claimed_at)
     except WheelschedError as error:
-        log.warning("crontab_not_stored", error=str(error), code=error.code)
+        log.warning("crontab_not_checked", error=str(error), code=error.code)
         raise Snooze(_UNREAD_WAIT_S, count=False) from None
     if later_id is not None:
         log.info("crontab_run_superseded", schedule=schedule, later_run=later_id)

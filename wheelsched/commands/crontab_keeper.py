@@ -106,7 +106,10 @@ class CrontabKeeper:
         except WheelschedError as error:
             if not self._has_stored and not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
                 raise
-            log.warning("crontab_not_stored", error=str(error), code=error.code)
+            if self._must_store:
+                log.warning("crontab_not_stored", error=str(error), code=error.code)
+            else:
+                log.warning("crontab_not_checked", error=str(error), code=error.code)
             if not isinstance(error, Unavailable | OutcomeUnknown):
                 self._retry_at_s = time.monotonic() + min(error.retry_after_s or RECHECK_S, RECHECK_S)
 

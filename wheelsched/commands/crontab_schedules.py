@@ -14,6 +14,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, NewSchedule, Schedule
+from wheelsched.commands.crontab_delayed_runs import WILL_HAVE_RUN, EditedLines, find_edited_lines, pass_on_runs
 from wheelsched.commands.crontab_file import CrontabFile, CrontabLine, CrontabVersion
 from wheelsched.commands.crontab_identity import (
     IDENTITY_LABELS,
@@ -25,7 +26,7 @@ from wheelsched.commands.crontab_identity import (
     line_id,
 )
 from wheelsched.commands.crontab_upgrade import UNLIMITED_LABEL, check_not_moved, upgrade_of, with_time_limit
-from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_lost_run, warn_of_lost_settings, warn_of_pauses
+from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_lost_settings, warn_of_pauses
 from wheelsched.core.errors import (
     CredentialInPayload,
     Forbidden,
@@ -48,7 +49,6 @@ _POLICY_WAIT_S: Final = 1.0
 # An edited command gets a new schedule. That swap waits for a run that is due this soon, which could otherwise fall between the two.
 _SWAP_MARGIN_S: Final = 5.0
 BY_TIMETABLE: Final = ("on_time", "catch_up")
-_WILL_HAVE_RUN: Final = ("QUEUED", "RUNNING", "RETRYING", "SUCCEEDED", "DEAD")
 _LATER_RUNS_READ: Final = 20  # The latest few may be manual runs.
 # Sending the same line again would not help.
 _REJECTIONS: Final = (CredentialInPayload, Forbidden, InvalidRequest, InvalidSchedule, PayloadTooLarge)
@@ -102,6 +102,7 @@ class CrontabSchedules:
         self._stored: dict[str, Schedule] = {}
         self._differences: set[tuple[str, int]] = set()
         self._rejected: set[str] = set()
+        self._edited: list[EditedLines] = []  # These outlast a failed `store`, whose next try no longer finds the old schedules.
         self._needs_limits = False  # The cluster has said that it is on format 7. Asking again costs seconds of retries.
         self._matcher = LineMatcher()
         self._matching = asyncio.Lock()
@@ -140,12 +141,17 @@ class CrontabSchedules:
             await asyncio.sleep(wait_s)
             changes = await self._compare(crontab)
         self._warn(changes)
+        edited = find_edited_lines(changes.to_delete, [each for each in changes.to_store if each.name not in self._stored])
+        self._edited += [lines for lines in edited if all(lines.new_names != earlier.new_names for earlier in self._edited)]
         # Deleting comes first, so that the old and the new form of a command never both run.
         await self._delete(changes.to_delete)
         failures = await self._patch(changes.to_patch)
         if changes.to_store:
             failures += await self._put(changes.to_store)
         self._on_failures(failures, changes.bindings, is_first=is_first)
+        while self._edited:
+            await pass_on_runs(self._client, self._edited[-1])
+            self._edited.pop()
         if changes.to_store or changes.to_patch:
             # Another machine may have stored another version meanwhile.
             await self._delete((await self._compare(crontab)).to_delete)
@@ -192,7 +198,7 @@ class CrontabSchedules:
     async def later_run(self, name: str, labels: Mapping[str, str], *, after: datetime, before: datetime) -> str | None:
         """Return the id of a line's run that came due between two times, and stands in for the earlier ones."""
         runs = await self._client.jobs.list(
-            schedule=name, status=_WILL_HAVE_RUN, from_at=after, to_at=before, order="desc", view="basic", limit=_LATER_RUNS_READ
+            schedule=name, status=WILL_HAVE_RUN, from_at=after, to_at=before, order="desc", view="basic", limit=_LATER_RUNS_READ
         )
         for run in runs.items:
             if run.trigger in BY_TIMETABLE and run.fire_at > after and line_id(run.labels) == line_id(labels):
@@ -296,7 +302,6 @@ class CrontabSchedules:
             with suppress(NotFound):
                 await self._client.schedules.delete(schedule.name)
                 log.info("schedule_deleted", schedule=schedule.name, was_paused=schedule.paused)
-                warn_of_lost_run(schedule)
                 warn_of_lost_settings(schedule, self._file)
 
     def _on_failures(self, failures: list[tuple[str, WheelschedError]], bindings: Mapping[str, LineBinding], *, is_first: bool) -> None:

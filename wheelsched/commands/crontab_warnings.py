@@ -1,8 +1,7 @@
-"""Explains the surprises in storing a crontab: paused lines, lost runs and settings, and rejected lines."""
+"""Explains the surprises in storing a crontab: paused lines, lost settings, and rejected lines."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -36,14 +35,6 @@ _MANUAL_SETTINGS: Final = (
 def warn_of_pauses(paused: Mapping[str, CrontabLine]) -> None:
     for name, line in paused.items():
         log.warning("crontab_line_paused", line=line.place, schedule=name, remedy=f"to let it run: wheelsched schedules resume {name}")
-
-
-def warn_of_lost_run(deleted: Schedule) -> None:
-    """Warn if a schedule was deleted between an occurrence and its delayed start. A new schedule begins with the next occurrence."""
-    is_delayed = bool(deleted.jitter_s or deleted.window_s) and not (deleted.paused or deleted.shadow)
-    if is_delayed and deleted.next_runs and deleted.next_runs[0].timestamp() <= time.time():
-        remedy = "if its command was only edited, start the new schedule with wheelsched schedules run"
-        log.warning("crontab_run_lost", schedule=deleted.name, scheduled_for=deleted.next_runs[0].isoformat(), remedy=remedy)
 
 
 def warn_of_lost_settings(deleted: Schedule, file: CrontabFile) -> None:

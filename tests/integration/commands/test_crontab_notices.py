@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -9,7 +10,9 @@ from structlog.testing import capture_logs
 
 from tests.harness.links import free_ports
 from tests.integration.commands.test_crontab_edits import BACKUP, REPORT, TEXT, Machine
+from wheelsched.commands import crontab_keeper
 from wheelsched.commands.crontab_file import CrontabFile
+from wheelsched.core.errors import Unavailable
 from wheelsched.testing import open_test_node
 
 pytestmark = pytest.mark.slow
@@ -65,18 +68,65 @@ async def test_without_a_node_the_table_says_that_it_lacks_the_pauses(tmp_path):
     assert "04:00" in table[REPORT] and "which lines are paused" in table["note:"]
 
 
-@pytest.mark.parametrize("delay", ["RANDOM_DELAY", "window", None])
-async def test_a_delayed_run_of_an_edited_command_is_either_kept_or_reported(tmp_path, delay):
+@asynccontextmanager
+async def during_delay(path, count):
+    """Yield a node and a machine whose `count` lines came due two minutes ago. Of twelve lines, some have not started, and some have."""
     due = datetime.now(UTC).replace(second=0, microsecond=0) - timedelta(minutes=2)
-    text = "RANDOM_DELAY=4\n" if delay == "RANDOM_DELAY" else ""
-    text += "".join(f"{due.minute} {due.hour} * * * report {number}\n" for number in range(12))
+    text = f"RANDOM_DELAY={4 if count == 12 else 600}\n"
+    text += "".join(f"{due.minute} {due.hour} * * * report {number}\n" for number in range(count))
     async with open_test_node(start=due - timedelta(seconds=30)) as node:
-        machine = await start(node, tmp_path / "shop.cron", text)
-        names = [schedule.name for schedule in await node.client.schedules.list()]
-        for name in names if delay == "window" else ():
-            await node.client.schedules.set(name, window_s=600)
+        machine = await start(node, path, text)
         await node.client.advance_clock(by_s=150)
-        lost = [each["schedule"] for each in await warnings_of_edit(machine, text.replace("report", "sum"), "crontab_run_lost")]
-        kept = [job.schedule async for job in node.client.jobs.iterate(queue="cron") if job.schedule in names]
-    assert sorted(lost + kept) == sorted(names)
-    assert bool(lost) == bool(delay)
+        yield node, machine
+
+
+async def commands_due_today(node):
+    """Return the command of each job that stands for an occurrence in the past."""
+    return sorted([job.payload["command"] async for job in node.client.jobs.iterate(queue="cron") if job.scheduled_for < datetime.now(UTC)])
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_an_edited_command_takes_over_the_run_that_was_waiting_for_its_delay(tmp_path, count):
+    async with during_delay(tmp_path / "shop.cron", count) as (node, machine):
+        assert await warnings_of_edit(machine, machine.path.read_text().replace("report", "sum"), "crontab_run_lost") == []
+        assert await commands_due_today(node) == [f"sum {number}" for number in range(count)]
+
+
+async def test_a_run_that_comes_due_during_the_edit_is_not_repeated(tmp_path, monkeypatch):
+    async with during_delay(tmp_path / "shop.cron", 1) as (node, machine):
+        delete = node.client.schedules.delete
+
+        async def delete_late(name):
+            await node.client.advance_clock(by_s=36_000)
+            await delete(name)
+
+        monkeypatch.setattr(node.client.schedules, "delete", delete_late)
+        await machine.edit(machine.path.read_text().replace("report", "sum"))
+        assert await commands_due_today(node) == ["report 0"]
+
+
+async def test_a_removed_line_takes_its_waiting_run_with_it(tmp_path):
+    async with during_delay(tmp_path / "shop.cron", 1) as (node, machine):
+        assert await warnings_of_edit(machine, "@yearly other\n", "crontab_run_lost") == []
+        assert await commands_due_today(node) == []
+
+
+async def test_waiting_runs_are_reported_if_it_is_unclear_which_edited_lines_have_run(tmp_path):
+    async with during_delay(tmp_path / "shop.cron", 12) as (node, machine):
+        lost = await warnings_of_edit(machine, machine.path.read_text().replace("report", "sum"), "crontab_run_lost")
+        kept = await commands_due_today(node)
+    assert lost and len(lost) + len(kept) == 12 and all(command.startswith("report") for command in kept)
+
+
+async def test_a_failed_comparison_is_not_reported_as_a_failure_to_store(tmp_path, monkeypatch):
+    async def refuse(**_):
+        raise Unavailable("no leader")
+
+    async with open_test_node() as node:
+        machine = await start(node, tmp_path / "shop.cron", TEXT)
+        monkeypatch.setattr(node.client.schedules, "list", refuse)
+        monkeypatch.setattr(crontab_keeper, "CHECK_INTERVAL_S", 0)
+        with capture_logs() as events:
+            await machine.step()
+        assert [each["event"] for each in events] == ["crontab_not_checked"]
+        assert await warnings_of_edit(machine, TEXT + "@daily sweep\n", "crontab_not_stored")
