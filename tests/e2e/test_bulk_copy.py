@@ -176,9 +176,17 @@ def test_a_job_that_has_succeeded_is_copied_only_on_request_and_its_copy_is_not_
     assert copy(*arguments, "--key", "again")["copied"] == 1
 
 
+def test_jobs_that_were_due_later_are_copied_only_with_a_choice_of_time(client, copy):
+    add_cancelled(client, 2)
+    assert "2 of these jobs were due later" in copy("--queue", "mail", "--yes", code=2)
+    assert [job.status for job in client.jobs.iterate(queue="mail")] == ["CANCELLED"] * 2
+    assert copy("--queue", "mail", "--no-keep-time", "--yes", "--json")["copied"] == 2
+    assert [job.fire_at < LATER for job in client.jobs.iterate(queue="mail") if job.status != "CANCELLED"] == [True] * 2
+
+
 def test_copies_that_were_cancelled_too_are_reported(client, copy):
     add_cancelled(client, 2)
-    assert "2 jobs were due later, but their copies are due now" in copy("--queue", "mail", "--yes")
+    copy("--queue", "mail", "--keep-time", "--yes")
     client.jobs.change_many("cancel", queue="mail")
     shown = copy("--queue", "mail", "--keep-time", "--yes")
     assert "0 jobs copied, 0 not copied, 2 already existed (2 CANCELLED)" in shown and "will not run" in shown

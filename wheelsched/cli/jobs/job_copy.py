@@ -49,7 +49,11 @@ _BULK_KEY_LENGTH_MAX: Final = 200
 )
 @click.option("--discard/--no-discard", default=None, help="Whether to delete DEAD originals. They are kept unless you agree at a prompt.")
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
-@click.option("--keep-time", is_flag=True, help="Make each copy due when its original is or was, instead of now.")
+@click.option(
+    "--keep-time/--no-keep-time",
+    default=None,
+    help="Make each copy due when its original is or was, or now. One of them is required if a job was due later.",
+)
 @partial(filter_options, payload_flag="--payload-contains")
 @click.option("--finished-from", type=TIME, help="Only jobs that finished or were cancelled at or after this time.")
 @click.option("--finished-to", type=TIME, help="Only jobs that finished or were cancelled before this time.")
@@ -79,7 +83,7 @@ def copy(
       wheelsched jobs copy --queue mail --status CANCELLED --finished-from 2026-11-05T09:00:00Z --keep-time
       wheelsched jobs copy --source-url http://127.0.0.1:8090 --source-token-file restore-token --keep-time
     """
-    is_bulk = options["spares_upcoming"] is not None or any(
+    is_bulk = any(options[name] is not None for name in ("spares_upcoming", "keep_time")) or any(
         value is not False and value not in (None, (), {}) for value in options.values()
     )
     if len(job_ids) == 1 and not is_bulk:
@@ -98,7 +102,7 @@ def _copy_many(
     key: str | None,
     discard: bool | None,
     *,
-    keep_time: bool,
+    keep_time: bool | None,
     source_url: str | None,
     dry_run: bool,
     yes: bool,

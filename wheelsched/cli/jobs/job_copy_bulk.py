@@ -20,7 +20,7 @@ from wheelsched.cli.jobs.job_copy_rules import DEFAULT_KEY, CopyRules, OriginalJ
 from wheelsched.cli.jobs.short_ids import full_id
 from wheelsched.cli.shared.batch_requests import BatchSendResult, concurrently, describe_existing, is_rejection, send, warn_of_failed
 from wheelsched.cli.shared.blob_transfer import download_payload, upload_again
-from wheelsched.cli.shared.errors import FAILURE, NOT_FOUND, OK, UNREACHABLE, CommandFailed, failure_of
+from wheelsched.cli.shared.errors import FAILURE, NOT_FOUND, OK, UNREACHABLE, USAGE, CommandFailed, failure_of
 from wheelsched.cli.shared.node_client import NodeConnection
 from wheelsched.cli.shared.options import CommandContext, require_confirmation
 from wheelsched.cli.shared.output import advancer, print_notice, printable
@@ -212,9 +212,10 @@ class BulkCopy:
                 rows.append((others, "(others)", None, None, None, None))
             show_table((">JOBS", "QUEUE", "~TASK", "STATUS", "FIRST DUE", "LAST DUE"), rows)
         later = plan.count_due_after(time.time_ns() // 1_000_000)
-        if later and not self._rules.keep_time:
-            print_notice(f"warning: {later} jobs were due later, but their copies are due now; --keep-time keeps their times")
-        elif later < count and self._rules.keep_time:
+        if later and self._rules.keep_time is None:
+            remedy = "add --keep-time to keep their times, or --no-keep-time to run their copies now"
+            raise CommandFailed(f"{later} of these jobs were due later; {remedy}", exit_code=USAGE, code="usage")
+        if later < count and self._rules.keep_time:
             print_notice(f"The time of {count - later} jobs has passed, so their copies are due now.")
         for reason, jobs in plan.counts("refused").items():
             print_notice(f"warning: {jobs} cannot be copied: {reason}")

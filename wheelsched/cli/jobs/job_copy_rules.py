@@ -75,7 +75,7 @@ class CopyRules:
     """The options of a bulk copy that apply to each job. `statuses` are those of `--status`, and `key` starts every idempotency key."""
 
     statuses: tuple[str, ...]
-    keep_time: bool
+    keep_time: bool | None  # None if the user has not chosen
     key: str
     has_source: bool
 
