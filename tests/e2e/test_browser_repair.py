@@ -113,7 +113,7 @@ async def test_clearing_a_queue_shows_its_jobs_and_spares_the_schedules(page, no
     await visit(page, node, "jobs?queue=bill", "schedule monthly")
     user = User(page, by_keyboard=True)
     await user.press("Cancel…")
-    await user.sees("Cancel 7 jobs", "7 of task remind")
+    await user.sees("Cancel 7 jobs", "7 of task remind", "wheelsched jobs copy")
     await page.keyboard.press("Enter")  # the checkbox has the focus, and this must not confirm
     await tick(user, "Include the upcoming runs")
     await user.sees("Cancel 8 jobs", "This includes 1 upcoming run of monthly")

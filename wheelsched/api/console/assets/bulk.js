@@ -7,11 +7,12 @@ import { defineAction } from "./draft.js";
 import { count, number, spaced, sum, time } from "./format.js";
 import { Command, html } from "./parts.js";
 
+const UNDO_CANCEL = "While the cancelled jobs are kept, “wheelsched jobs copy” can enqueue most of them again.";
 export const VERBS = {
-  cancel: { name: "Cancel", done: "Cancelled", statuses: ["SCHEDULED", "QUEUED", "RETRYING", "RUNNING"], isFinal: true },
+  cancel: { name: "Cancel", done: "Cancelled", statuses: ["SCHEDULED", "QUEUED", "RETRYING", "RUNNING"], undoing: UNDO_CANCEL },
   run: { name: "Run", button: "Run now", done: "Made due", statuses: ["SCHEDULED", "RETRYING"] },
   redrive: { name: "Redrive", done: "Redriven", statuses: ["DEAD"] },
-  discard: { name: "Discard", done: "Discarded", statuses: ["DEAD"], isFinal: true },
+  discard: { name: "Discard", done: "Discarded", statuses: ["DEAD"], undoing: "This cannot be undone." },
 };
 const SLICE_MAX = 1000;
 const SLICE_S = 60;
@@ -123,11 +124,11 @@ const mustType = (work) => isAsking(work) && work.matched + (work.preview?.linke
 const labelOf = (verb, { isExact, matched }) => `${VERBS[verb].name} ${isExact ? "" : "more than "}${count(matched, "job")}`;
 
 /** Returns the action of a verb. Its preview is the `Work`. */
-const actionOf = (verb, { name, done, isFinal }) =>
+const actionOf = (verb, { name, done, undoing }) =>
   defineAction(`${verb}-jobs`, {
     needs: "operate",
     title: `${name} jobs`,
-    look: isFinal ? "danger" : "primary",
+    look: undoing ? "danger" : "primary",
     fields: ({ selection }) => ({
       upcoming: {
         label: "Include the upcoming runs of schedules",
@@ -165,7 +166,7 @@ const actionOf = (verb, { name, done, isFinal }) =>
 const ACTIONS_BY_VERB = Object.fromEntries(Object.entries(VERBS).map(([verb, words]) => [verb, actionOf(verb, words)]));
 
 function BulkBody({ verb, draft: { subject, preview: work, texts, error, change }, fields }) {
-  const { done, isFinal, statuses } = VERBS[verb];
+  const { done, undoing, statuses } = VERBS[verb];
   const { selection, what } = subject;
   const isCounted = isAsking(work) && work.matched > 0;
   const sparesUpcoming = mayTakeUpcomingRuns(verb, selection) && !texts.upcoming;
@@ -174,7 +175,7 @@ function BulkBody({ verb, draft: { subject, preview: work, texts, error, change 
     ${fields("upcoming")}
     ${isAsking(work) && !isCounted && html`<p class="muted">None of them is ${statuses.join(" or ")}${sparesUpcoming && ", apart from any upcoming runs"}.</p>`}
     ${isCounted && work.preview && html`<${BulkPreview} verb=${verb} matched=${work.matched} ...${work.preview} />`}
-    ${isCounted && isFinal && html`<p class="muted">This cannot be undone.</p>`}
+    ${isCounted && undoing && html`<p class="muted">${undoing}</p>`}
     ${fields("rate", "typed")}
     ${isPaced(verb, work) && html`<${Pace} work=${work} rate=${texts.rate} />`}
     ${isAsking(work) && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}

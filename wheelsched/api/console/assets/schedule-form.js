@@ -141,7 +141,7 @@ const DELETE = defineAction("delete-schedule", {
   verb: "Delete schedule",
   look: "danger",
   body: ({ subject }) => html`
-    <p>The schedule creates no more runs. Runs that are already due continue. This cannot be undone, so pause it if you are unsure.</p>
+    <p>The schedule creates no more runs. Runs that are already due continue. Only a backup can bring it back, so pause it if you are unsure.</p>
     <${DefinedInCode} schedule=${subject} />
   `,
   async submit(_, { send, subject: { name } }) {
