@@ -500,6 +500,8 @@ async def test_a_schedule_stores_what_its_preview_shows_and_merges_with_other_ch
     await expect_error(page, "Retry delays", "Put a comma")
     await save_screenshots(page, "schedule-options")
     assert await axe_faults(page) == []
+    await user.write("Retry delays", "1,5m", enter=True)
+    await expect_error(page, "Retry delays", "Give each delay a unit")
     await user.write("Retry delays", "1m, 10m")
     await client.schedules.put("nightly", "other", cron="0 3 * * *")
     await client.schedules.pause("nightly")

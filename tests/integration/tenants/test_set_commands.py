@@ -71,14 +71,14 @@ async def test_tenants_set_changes_only_what_it_is_given_and_put_names_what_it_r
 async def test_every_command_takes_exact_retry_delays(run):
     listed = {"delays_s": [5, 60, 900], "max_attempts": 4}
     exact = {"max_attempts": 4, "initial_backoff_s": 10, "factor": 3, "jitter": False}
-    job = await run("jobs create q --delay 1h --retry-delays 5,1m,15m")
+    job = await run("jobs create q --delay 1h --retry-delays 5s,1m,15m")
     assert job["retry"] == listed
     assert (await run(f"jobs set {job['job_id']} --backoff-factor 3 --no-backoff-jitter"))["retry"] == exact
     await run("schedules put s --queue q --every 1h --max-attempts 4")
     assert (await run("schedules set s --backoff-factor 3 --no-backoff-jitter"))["job_template"]["retry"] == exact
-    assert (await run("schedules set s --retry-delays 5,1m,15m"))["job_template"]["retry"] == listed
+    assert (await run("schedules set s --retry-delays 5s,1m,15m"))["job_template"]["retry"] == listed
     await run("queues set q --retry 9,5s,50s")
-    assert (await run("queues set q --retry 4 --retry-delays 5,1m,15m"))["settings"]["retry"] == listed
+    assert (await run("queues set q --retry 4 --retry-delays 5s,1m,15m"))["settings"]["retry"] == listed
     assert (await run("queues set q --backoff-jitter"))["settings"]["retry"] == listed | {"jitter": True}
     flow = await run("schedules put f --queue q --every 1h --tasks '{a: {retry: {delays_s: [+5, 6_0, 900]}}}'")
     assert flow["job_template"]["tasks"]["a"]["retry"] == listed

@@ -482,3 +482,18 @@ def test_a_short_id_names_a_job_unless_it_is_ambiguous(call: Call, fake: Scripte
 def test_the_advice_for_a_payload_that_is_not_json_fits_the_mistake(call: Call, payload: str, advice: str) -> None:
     status, _, err = call("jobs", "create", "q", "--payload", payload)
     assert status == 2 and advice in err
+
+
+@pytest.mark.parametrize("delays", ["1,5m", "1, 5m", "0,5h", "1,5", "1m,5"])
+@pytest.mark.parametrize("command", ["jobs create q", "queues set q", "schedules set s"])
+def test_each_of_several_retry_delays_needs_a_unit(call: Call, fake: ScriptedNode, command: str, delays: str) -> None:
+    code, _, err = call(*command.split(), "--retry-delays", delays, "--url", fake.url)
+    assert code == 2 and "give each delay a unit" in err and not fake.asked
+
+
+def test_a_label_does_not_replace_those_that_the_token_cannot_read(call: Call, fake: ScriptedNode) -> None:
+    job_id = "job_01j9x2m4r8t6v0c3e5g7k9n1p4"
+    fake.answers["GET", f"/v1/jobs/{job_id}"] = 403, problem("forbidden", 403, "the token lacks the scope read")
+    code, _, err = call("jobs", "set", job_id, "--label", "a=1", "--url", fake.url)
+    assert code != 0 and "--unset labels" in err
+    assert [asked[0] for asked in fake.asked] == ["GET"]

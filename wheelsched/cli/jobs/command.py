@@ -406,10 +406,10 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, unset: st
     if "labels" in changes and not unset:
         try:
             current = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
-        except Forbidden:
-            click.echo("warning: the token cannot read the job, so --label replaces all of its labels", err=True)
-        else:
-            changes["labels"], if_version = current["labels"] | changes["labels"], if_version or current["version"]
+        except Forbidden as error:
+            remedy = "--label must read the job to keep its other labels; to replace them all, add --unset labels"
+            raise Forbidden(f"{error.detail}; {remedy}") from error
+        changes["labels"], if_version = current["labels"] | changes["labels"], if_version or current["version"]
     job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
     session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
 

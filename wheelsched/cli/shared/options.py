@@ -183,7 +183,14 @@ _RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s", "for_s", 
 
 
 def _delays_of(ctx: click.Context, param: click.Parameter, value: str | None) -> list[float] | None:
-    return None if value is None else [DURATION.convert(text.strip(), param, ctx) for text in value.split(",")]
+    if value is None:
+        return None
+    texts = [text.strip() for text in value.split(",")]
+    delays_s = [DURATION.convert(text, param, ctx) for text in texts]
+    # `1,5m` could be 1.5 minutes, 1 and 5 minutes, or 1 second and 5 minutes.
+    if len(texts) > 1 and not all(text[-1].isalpha() for text in texts):
+        raise click.BadParameter(f"{value!r} is ambiguous; give each delay a unit, as in 1m,5m, and write a fraction as 1.5m")
+    return delays_s
 
 
 def retry_curve_options(command: F) -> F:

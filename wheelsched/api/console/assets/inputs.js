@@ -25,6 +25,8 @@ function parseDelays(text) {
     .filter((seconds) => seconds !== null);
   // "1m 10m 1h" would be one delay of 71 minutes.
   if (/[a-z]\s+\d|\d\s+\d/.test(text)) throw new Error("Put a comma between the delays, as in 1m, 10m, 1h30m.");
+  // "1,5m" could be 1.5 minutes, 1 and 5 minutes, or 1 second and 5 minutes.
+  if (delays.length > 1 && /\d\s*(,|$)/.test(text)) throw new Error("Give each delay a unit, as in 1m, 5m, and write a fraction as 1.5m.");
   return delays.length ? delays : null;
 }
 
