@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import json
 import random
 import re
 import shutil
@@ -1572,3 +1574,31 @@ def test_refusals_are_bodies_like_others() -> None:
     assert decode_body(FrameKind.REFUSAL, encode_body(HandshakeRefusal("code", "reason")), HandshakeRefusal) == HandshakeRefusal(
         "code", "reason"
     )
+
+
+async def test_a_peer_that_does_not_listen_is_reported_only_once_it_has_had_time_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = Node(1), Node(2)
+    async with running(one, meet=False):
+        async with running(two, meet=False):
+            two.knows(one)
+            one.knows(two)
+            await one.transport.wait_connected(two.number)
+        with structlog.testing.capture_logs() as logs:
+            for start_ms, count in ((10**9, 0), (0, 1)):
+                monkeypatch.setattr("wheelsched.cluster.transport.dialer.PEER_START_MS", start_ms)
+                for _ in range(one.failures.qsize() + 3):
+                    await one.failures.get()
+                assert (
+                    sum(line["event"] == "peer_not_connected" and f"Errno {errno.ECONNREFUSED}" in line["reason"] for line in logs) == count
+                )
+
+
+@pytest.mark.parametrize(("ports", "differs"), [((1, 2, 3), False), ((1, 9, 3), True)], ids=["added", "moved"])
+async def test_a_longer_list_of_nodes_is_no_difference_in_the_settings(ports: tuple[int, ...], differs: bool) -> None:
+    def listing(*ports: int) -> dict[str, str]:
+        nodes = [{"id": f"other{number}", "http": "127.0.0.1:80", "peer": f"127.0.0.1:{port}"} for number, port in enumerate(ports)]
+        return {"cluster.nodes": json.dumps(nodes)}
+
+    one, two = Node(1, settings=listing(1, 2)), Node(2, settings=listing(*ports))
+    async with running(one, two):
+        assert bool(one.statistics_of(two).settings_differ) == bool(two.statistics_of(one).settings_differ) == differs

@@ -14,6 +14,9 @@ HIGH_WATER_BYTES: Final = 1024 * 1024
 # Responses and acknowledgements bypass the send queues. If this much piles up, the peer is not reading and is disconnected.
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 _HANDSHAKE_FRAMES_MAX: Final = 4
+# A node closes all connections when it joins its cluster, so a handshake that ends for one of these reasons has not been rejected.
+JOINED: Final = "this node joined its cluster"
+CLOSED_BY_PEER: Final = "the peer closed the connection"
 
 OnFrame = Callable[["PeerConnection", int, memoryview], None]
 
@@ -220,7 +223,7 @@ class PeerConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._is_closing = True
-        self.ended_because = self.ended_because or (str(error) if error else "the peer closed the connection")
+        self.ended_because = self.ended_because or (str(error) if error else CLOSED_BY_PEER)
         self._wake_reader()
         if not self._ended.done():
             self._ended.set_result(None)

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import structlog
 
-from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.connection import CLOSED_BY_PEER, JOINED, ConnectionEnded, PeerConnection
 from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
@@ -23,6 +23,8 @@ log = structlog.get_logger(__name__)
 
 # The backoff stops growing after this many attempts for a node that is expected to join, which must be reached before it founds a cluster.
 AWAITED_ATTEMPTS_MAX = 3
+# Nodes do not start at the same moment, so a peer has this long to listen and join before that is worth a warning.
+PEER_START_MS = 30_000
 
 T = TypeVar("T")
 
@@ -82,11 +84,13 @@ class Dialer:
         await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
 
     async def dial(self, peer: PeerTransportState, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
-        """Connect to the peer and run the handshake. Return None on failure, and log the reason unless it repeats the last one.
+        """Connect to the peer and run the handshake. Return None on failure, and log the reason if it is new and unexpected.
 
         `bulk` is the snapshot transfer that the connection is for, or None for the peer's permanent connection.
         """
         host, port = peer.next_address()
+        if peer.first_dial_ms is None:
+            peer.first_dial_ms = self._clock.mono_ms()
         connection = self._new_connection()
         link = self._links[connection] = PeerConnectionState(connection, is_caller=True, peer=peer, bulk=bulk)
         try:
@@ -97,7 +101,9 @@ class Dialer:
             connection.abort(why)
             peer.on_dial_failed()
             peer.last_refusal = why
-            if why != peer.refusals.get((host, port)):
+            is_starting = isinstance(error, ConnectionRefusedError) or why in (JOINED, CLOSED_BY_PEER)
+            is_expected = is_starting and self._clock.mono_ms() - peer.first_dial_ms < PEER_START_MS
+            if not is_expected and why != peer.refusals.get((host, port)):
                 peer.refusals[host, port] = why
                 log.warning("peer_not_connected", peer=peer.address.name, host=host, port=port, reason=why)
             self._on_not_connected(peer.node, why)

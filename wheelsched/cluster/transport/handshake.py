@@ -248,6 +248,11 @@ def differing_settings(mine: HandshakeHello, theirs: HandshakeHello) -> tuple[st
     if mine.settings_hash == theirs.settings_hash:
         return ()
     there = dict(theirs.settings)
+    if mine.cluster_id or theirs.cluster_id:
+        # Members are added and removed without a restart, so a running node may list more or fewer of them.
+        listed, listed_there = set(_listed_nodes(mine)), set(_listed_nodes(theirs))
+        if listed < listed_there or listed > listed_there:
+            there.pop("cluster.nodes", None)
     return tuple(
         f"{key} is {there[key]} at {theirs.name} and {here} at {mine.name}" for key, here in mine.settings if there.get(key, here) != here
     )
@@ -255,11 +260,14 @@ def differing_settings(mine: HandshakeHello, theirs: HandshakeHello) -> tuple[st
 
 def advertised_address(theirs: HandshakeHello) -> tuple[str, int] | None:
     """Return the peer's (host, port) according to its own settings, or None if they do not list it."""
+    return next((split_address(node.peer) for node in _listed_nodes(theirs) if node.id == theirs.name), None)
+
+
+def _listed_nodes(hello: HandshakeHello) -> tuple[NodeAddress, ...]:
     try:
-        nodes = msgspec.json.decode(dict(theirs.settings).get("cluster.nodes", "[]"), type=tuple[NodeAddress, ...])
+        return msgspec.json.decode(dict(hello.settings).get("cluster.nodes", "[]"), type=tuple[NodeAddress, ...])
     except msgspec.DecodeError:
-        return None
-    return next((split_address(node.peer) for node in nodes if node.id == theirs.name), None)
+        return ()
 
 
 def proof_of(secret: bytes, *, caller: HandshakeHello, listener: HandshakeHello, by_caller: bool) -> bytes:

@@ -9,7 +9,7 @@ from typing import Final, cast
 
 import structlog
 
-from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.connection import CLOSED_BY_PEER, JOINED, ConnectionEnded, PeerConnection
 from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
@@ -130,7 +130,10 @@ class PeerSocketListener:
             # not logged.
             if connection.received_bytes and self._refused.get(who) != str(error):
                 self._refused = {**(self._refused if len(self._refused) < _REFUSED_KEPT else {}), who: str(error)}
-                log.warning("peer_refused", peer=who or "unknown", address=link.address, reason=str(error))
+                if str(error) in (JOINED, CLOSED_BY_PEER):
+                    log.info("peer_handshake_ended", peer=who or "unknown", address=link.address, reason=str(error))
+                else:
+                    log.warning("peer_refused", peer=who or "unknown", address=link.address, reason=str(error))
         else:
             assert link.hello is not None
             self._refused.pop(link.hello.name, None)

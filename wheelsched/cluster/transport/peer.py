@@ -82,6 +82,7 @@ class PeerTransportState:
         self.connects = 0
         self.sent_messages = self.received_messages = self.dropped_messages = 0
         self.ended_sent_bytes = self.ended_received_bytes = 0
+        self.first_dial_ms: int | None = None
         self.last_refusal = ""
         self.refusals: dict[tuple[str, int], str] = {}  # the last failure logged for each address, to avoid repeating it
         self.settings_differ: tuple[str, ...] = ()

@@ -18,7 +18,7 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
-from wheelsched.cluster.transport.connection import PeerConnection
+from wheelsched.cluster.transport.connection import JOINED, PeerConnection
 from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.dialer import Dialer
 from wheelsched.cluster.transport.errors import PeerNotConnected
@@ -188,7 +188,7 @@ class Transport:
         """
         self.identity = replace(self.identity, cluster_id=cluster_id, era=era)
         for connection in list(self._links):
-            connection.close("this node joined its cluster")
+            connection.close(JOINED)
 
     def set_shared_settings(self, settings: Mapping[str, str]) -> None:
         """Replace the cluster-wide settings that future handshakes send for comparison."""
