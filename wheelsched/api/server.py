@@ -120,6 +120,7 @@ class HttpServer:
         self._no_connections = asyncio.Event()
         self._no_connections.set()
         self._sweep_handle: asyncio.TimerHandle | None = None
+        self._unreported_files_max: int | None = None  # a limit on open files that has lowered `connections_max`, until that matters
         self._date_s = -1
         self._date_line = b""
 
@@ -130,7 +131,7 @@ class HttpServer:
         self._refused_max = min(_REFUSED_MAX, max(other_files // 8, (open_files_max - other_files - self.connections_max) // 2, 1))
         if self.connections_max > open_files_max - other_files:
             self.connections_max = open_files_max - other_files
-            log.warning("open_files_limited", open_files=open_files_max, connections_max=self.connections_max)
+            self._unreported_files_max = open_files_max
 
     async def _listen(self, host: str, port: int, own_port: int | None) -> None:
         tls = self.node.settings.http.tls
@@ -237,6 +238,9 @@ class HttpServer:
         counters = self.api.counters
         if open_count - len(self._over_limit) >= self.connections_max:
             counters.refused_connections += 1
+            if self._unreported_files_max is not None:
+                log.warning("open_files_limited", open_files=self._unreported_files_max, connections_max=self.connections_max)
+                self._unreported_files_max = None
             if len(self._over_limit) >= self._refused_max:
                 # Drop an idle connection if possible. The new one may be a health probe, which silent clients must not lock out.
                 dropped = next((other for other in self._over_limit if other.is_idle), connection)
