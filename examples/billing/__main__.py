@@ -32,7 +32,7 @@ def running(*command: str) -> Iterator[subprocess.Popen[bytes]]:
 def main() -> None:
     with TemporaryDirectory() as folder, ExitStack() as stack:
         node = stack.enter_context(
-            running(*WHEELSCHED, "dev", "--data-dir", f"{folder}/node", "--port", "0", "--json", "--log-level", "error")
+            running(*WHEELSCHED, "dev", "--data-dir", f"{folder}/node", "--port", "0", "--json", "--log-level", "warning")
         )
         assert node.stdout is not None
         url = json.loads(node.stdout.readline())["url"]

@@ -159,7 +159,7 @@ def test_each_job_that_cannot_be_reproduced_is_named_and_the_others_are_copied(c
         "": "not found",
     }
     good = cancelled()
-    report = copy(*reasons, good, good, "--json", code=1)
+    report = copy(*reasons, good, good, "--keep-time", "--json", code=1)
     assert report["copied"] == 1 and len(report["refused"]) == len(reasons)
     assert all(reasons[each["job_id"]] in each["detail"] for each in report["refused"])
     assert f"{next(iter(reasons))}: it is a flow" in copy("--queue", "mail", "--yes", code=1)

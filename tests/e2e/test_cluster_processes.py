@@ -17,6 +17,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
 from tests.harness.seeds import fresh_seed
 from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once
+from tests.support.log_warnings import warnings_of_demo
 from wheelsched.client import Client
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
@@ -155,14 +156,17 @@ def test_a_cluster_keeps_its_word_through_faults(tmp_path: Path) -> None:
 
 @pytest.mark.soak  # CI runs the demo on a single node, and the drill on three.
 @pytest.mark.timeout(400)
-def test_the_demo_of_a_cluster_accounts_for_every_job(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cluster", "--fast", "--output-dir", str(tmp_path), "--json"]
+@pytest.mark.parametrize("kind", ["--cluster", "--region"])
+def test_the_demo_of_a_cluster_accounts_for_every_job(tmp_path: Path, kind: str) -> None:
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", kind, "--fast", "--keep", "--output-dir", str(tmp_path), "--json"]
     run = subprocess.run(command, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
     told = json.loads(run.stdout)
     assert (told["lost"], told["run_twice"], told["keys_created_twice"], told["jobs_nobody_asked_for"]) == (0, 0, 0, 0)
     assert all(kind["created"] == kind["succeeded"] + kind["dead"] for kind in told["kinds"].values())
     assert told["outage_s"] > 0
+    of_the_kill = ("peer_not_connected", "delivery_unknown", "node_sealed", "cluster_promoted")
+    assert warnings_of_demo(tmp_path, "as planned", *of_the_kill) == []
 
 
 # --- the checks themselves ------------------------------------------------------------------------------------------------------

@@ -9,10 +9,14 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+from tests.support.log_warnings import warnings_in, warnings_of_demo
+from wheelsched.cli.demo import command as demo_command
 
 # What the demo promises on an idle machine is 90 s; the tests share theirs.
 TOOK_S_MAX = 180
@@ -24,7 +28,7 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="the picture needs matplotlib (wheelsched[plot])")
     began = time.monotonic()
     run = subprocess.run(
-        [sys.executable, "-m", "wheelsched.cli", "demo", "--fast", "--output-dir", str(tmp_path), "--json"],
+        [sys.executable, "-m", "wheelsched.cli", "demo", "--fast", "--keep", "--output-dir", str(tmp_path), "--json"],
         capture_output=True,
         text=True,
         check=False,
@@ -39,29 +43,41 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
     assert list(told["flow"]) == ["rollup", "rates", "invoices", "mails"] and len(told["flow"]["invoices"]) >= 2
     assert told["outage_s"] > 0
     assert (tmp_path / "lateness.png").read_bytes().startswith(b"\x89PNG")
-    assert [path.name for path in tmp_path.iterdir()] == ["lateness.png"], "data and logs go when all is well"
+    assert warnings_in(run.stderr) + warnings_of_demo(tmp_path, "as planned") == []
 
 
 @pytest.mark.timeout(TOOK_S_MAX + 30)
 def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--celery", "--fast", "--output-dir", str(tmp_path), "--json"]
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--celery", "--fast", "--keep", "--output-dir", str(tmp_path), "--json"]
     run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)
     assert run.returncode == 0, run.stdout + run.stderr
     report = json.loads(run.stdout)
     assert report["sent"] - report["revoked"] == report["ran_once"] > 0
     assert (report["lost"], report["run_twice"], report["early"], report["revoked_but_ran"]) == (0, 0, 0, 0)
     assert report["dead_letters"] == ["ValueError: the card is blocked"]
-    assert list(tmp_path.iterdir()) == []
+    assert warnings_in(run.stderr) + warnings_of_demo(tmp_path, "the card is blocked", "superuser privileges") == []
 
 
 @pytest.mark.timeout(TOOK_S_MAX + 30)
 def test_the_cron_demo_accounts_for_every_run_through_the_kill_of_a_worker(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cron", "--fast", "--output-dir", str(tmp_path), "--json"]
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cron", "--fast", "--keep", "--output-dir", str(tmp_path), "--json"]
     run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)
     assert run.returncode == 0, run.stdout + run.stderr
     report = json.loads(run.stdout)
     assert report["succeeded"] >= 5
     assert (report["lost"], report["run_twice"], set(report["dead_letters"])) == (0, 0, {"worker_lost"})
+    assert warnings_in(run.stderr) + warnings_of_demo(tmp_path, "Superseded") == []
+
+
+@pytest.mark.parametrize("is_good", [True, False])
+@pytest.mark.parametrize("kind", [(), ("--cron",)])
+def test_a_demo_keeps_its_data_and_logs_only_if_it_fails(call, monkeypatch, tmp_path: Path, kind: tuple[str, ...], is_good: bool) -> None:
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(demo_command, "run_cron_demo", lambda *_, **__: is_good)
+    monkeypatch.setattr(demo_command.Demo, "run", lambda _: nullcontext(SimpleNamespace(good=is_good)))
+    monkeypatch.setattr(demo_command, "_report", lambda *_: None)
+    assert call("demo", *kind, "--output-dir", tmp_path)[0] == (0 if is_good else 1)
+    assert len(list(tmp_path.iterdir())) == (0 if is_good else 1)
 
 
 def test_a_demo_that_is_terminated_stops_its_node(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from http_calls import wait_until
 from tests.harness.pages import NEVER_AWAITED, ROOT
 from tests.harness.postgres import PostgresServer, postgres_server
 from tests.harness.process import NodeProcess
+from tests.support.log_warnings import warnings_in
 from wheelsched.client import Client, Job
 from wheelsched.outbox.psycopg import CREATE_TABLE
 from wheelsched.outbox.storage import DEFAULT_TABLE
@@ -112,6 +113,7 @@ def test_the_fastapi_example_passes_its_tests_and_its_worker_relays_the_outbox(t
     command = ("-m", "wheelsched.cli", "worker", "shop.tasks:app", "--url", node.url, "--outbox")
     with project.worker(*command, "shop.db:outbox"), Client(node.url) as client:
         assert [(job.status, job.payload["args"]) for job in wait_finished(client, "shipping", 1)] == [("SUCCEEDED", [2])]
+    assert warnings_in(project.log + node.log()) == []
     assert "expected an Outbox" in project.run(*command, "shop.db:engine", exit_code=2)
 
 
@@ -186,3 +188,21 @@ def test_the_django_worker_reloads_under_debug(tmp_path: Path, node: NodeProcess
         client.jobs.create("new")
         assert [job.result for job in wait_finished(client, "new", 1)] == ["reloaded"]
     assert "outbox" not in project.log
+
+
+@pytest.mark.slow
+def test_the_django_example_ships_an_order_without_a_warning(tmp_path: Path, node: NodeProcess) -> None:
+    project = Project("django_shop", tmp_path, DJANGO_PYTHON, WHEELSCHED_URL=node.url)
+    printed = project.run("manage.py", "migrate")
+    with project.worker("manage.py", "wheelsched", "worker", "--noreload"), Client(node.url) as client:
+        printed += project.run("manage.py", "shell", "-c", "from shop.views import place_order; place_order('ada@example.com')")
+        for queue in ("shipping", "invoices"):
+            assert [job.status for job in wait_finished(client, queue, 1)] == ["SUCCEEDED"]
+    assert warnings_in(printed + project.log + node.log()) == []
+
+
+@pytest.mark.slow
+def test_the_billing_example_does_its_business_without_a_warning() -> None:
+    done = subprocess.run([sys.executable, "-m", "examples.billing"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 and "summary-2027-03" in done.stdout, done.stdout + done.stderr
+    assert warnings_in(done.stdout + done.stderr) == []

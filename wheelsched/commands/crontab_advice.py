@@ -26,7 +26,6 @@ _REWORDINGS: Final = {
     ),
     r"; the names are numbered in file order": "; a line that already has a schedule keeps that name, whatever its number here",
     r"payload\.stdin": "its standard input",
-    r"the start of the old scheduler, but every_s counts from the import": "when its schedule is stored",
 }
 
 

@@ -19,7 +19,7 @@ from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
-from wheelsched.cron.importers.crontab import SET_ON_WORKER, read_variable
+from wheelsched.cron.importers.crontab import EVERY_FROM_IMPORT, SET_ON_WORKER, read_variable
 from wheelsched.cron.long_steps import without_long_steps
 from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 from wheelsched.worker.options import UsageError
@@ -153,5 +153,5 @@ def _as_stored(planned: ScheduleToImport) -> ScheduleToImport:
     payload = {"command": planned.source_name}
     if user := planned.job_template["payload"].get("user"):
         payload["user"] = user
-    warnings = tuple(reworded(warning) for warning in planned.warnings)
+    warnings = tuple(reworded(warning) for warning in planned.warnings if warning != EVERY_FROM_IMPORT)
     return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)

@@ -77,7 +77,7 @@ async def test_an_edit_cannot_change_whether_the_file_has_a_user_column(tmp_path
 
 def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):
     plan = parsed(tmp_path, b"@every 5m poll\n61 * * * * late\n* * * * echo short\n").plan
-    assert plan.schedules[0].warnings == ("@every counts from when its schedule is stored",)
+    assert plan.schedules[0].warnings == ()
     assert [problem.remedy for problem in plan.problems] == ["correct the line"] * 2
 
 

@@ -11,7 +11,7 @@ from celery import Celery
 
 import wheelsched.celery  # noqa: F401
 
-app = Celery("shop")
+app = Celery("shop", backend="cache+memory://")  # Without a result backend, Celery warns of each revocation.
 app.conf.broker_transport_options = {"lease_s": 5}
 
 

@@ -29,6 +29,7 @@ _BLANKS: Final = re.compile(r"[ \t]+")
 _FORMAT: Final = "an entry is: minute hour day month weekday command"
 _QUOTE_REMEDY: Final = "end the line with the closing quote, and put a comment on a line of its own"
 SET_ON_WORKER: Final = "set it in the worker's environment"
+EVERY_FROM_IMPORT: Final = "@every counts from the start of the old scheduler, but every_s counts from the import"
 _USER: Final = re.compile(r"(?P<user>[A-Za-z_][A-Za-z0-9_.:/-]*\$?)(?:[ \t]+(?P<command>.*))?")
 _ESCAPED: Final = re.compile(r"\\.", re.DOTALL)
 _COMMAND: Final = re.compile(r"(?:[^%\\]|\\.|\\\Z)*", re.DOTALL)
@@ -406,7 +407,7 @@ def command_slug(command: str) -> str:
 def translate(time: list[str], warnings: list[str]) -> cron.CronTranslation:
     """Translate the words of an entry's time, as Vixie cron reads them. Raise `ImportEntryRejected` if there is no exact equivalent."""
     if time[0].lower() == "@every":
-        warnings.append("@every counts from the start of the old scheduler, but every_s counts from the import")
+        warnings.append(EVERY_FROM_IMPORT)
         return cron.translate(" ".join(time))
     if time[0].startswith("@"):
         return cron.CronTranslation(time[0].lower())
