@@ -12,7 +12,6 @@ from typing import Final
 _REWORDINGS: Final = {
     r"(correct|change) it at the source(, or create the schedule manually)?": "correct the line",
     r"write H\(.*manually": "choose one value in that range",
-    r"use H to spread the load": "choose another to spread the load",
     r"create one with every_s and overlap forbid": "write an interval such as @every 1m, and give --overlap forbid",
     r"use every_s for a longer interval": "for a longer interval, write one such as @every 90m",
     r"use every_s for less than a minute": "for less than a minute, write an interval such as @every 30s",

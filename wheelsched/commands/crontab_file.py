@@ -21,6 +21,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
 from wheelsched.cron.importers.crontab import EVERY_FROM_IMPORT, SET_ON_WORKER, read_variable
 from wheelsched.cron.long_steps import without_long_steps
+from wheelsched.cron.schedule_warnings import AT_MINUTE_0
 from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 from wheelsched.worker.options import UsageError
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
@@ -153,5 +154,5 @@ def _as_stored(planned: ScheduleToImport) -> ScheduleToImport:
     payload = {"command": planned.source_name}
     if user := planned.job_template["payload"].get("user"):
         payload["user"] = user
-    warnings = tuple(reworded(warning) for warning in planned.warnings if warning != EVERY_FROM_IMPORT)
+    warnings = tuple(reworded(warning) for warning in planned.warnings if warning not in (EVERY_FROM_IMPORT, AT_MINUTE_0))
     return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)

@@ -14,6 +14,7 @@ from wheelsched.cron.long_steps import long_step_faults
 from wheelsched.cron.zones import TimeZoneOffsets, UtcOffsetTransition
 
 AHEAD_MS: Final = 366 * 86_400_000
+AT_MINUTE_0: Final = "most schedules run at minute 0; if any minute will do, use H to spread the load"
 _HOURS_ALL: Final = (1 << 24) - 1
 # These look like the everyday names of zones with DST, but are fixed offsets.
 _FIXED_ZONES: Final = {"EST": "America/New_York", "MST": "America/Denver"}
@@ -29,7 +30,7 @@ def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> 
     if next_after(expression, zone, now_ms) is None:
         found.append(f"it never runs: DST in {zone.name} skips every matching time (it would run without * in the minute and hour)")
     if expression.minutes == 1 and not expression.hashed_minute:
-        found.append("most schedules run at minute 0; if any minute will do, use H to spread the load")
+        found.append(AT_MINUTE_0)
     found.extend(long_step_faults(expression))
     found.extend(_on_days(expression))
     found.extend(_on_zone(zone.name))

@@ -85,7 +85,6 @@ def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):
 @pytest.mark.parametrize(
     "times",
     [
-        "0 1 1 1 *",
         "15~45 * * * *",
         "H * * * *",
         "*/90 1 1 1 *",
@@ -164,3 +163,7 @@ def test_a_program_that_cannot_start_is_a_usage_error(call, tmp_path, content, m
 def test_the_importer_points_to_the_guide(call_import, tmp_path):
     (path := tmp_path / "crontab").write_text(TEXT)
     assert "`wheelsched crontab nightly FILE`; see docs/crontab.md" in call_import("crontab", str(path), "--queue", "nightly")[2]
+
+
+def test_an_ordinary_line_gets_no_warning(tmp_path):
+    assert parsed(tmp_path, b"CRON_TZ=UTC\n0 3 * * * backup\n").plan.schedules[0].warnings == ()
