@@ -52,6 +52,7 @@ def test_the_books_balance_with_a_new_seed(tmp_path):
 
 @pytest.mark.soak
 def test_the_drill_finds_the_faults_of_release_0_3(tmp_path):
-    code, output = drill(tmp_path, "--seed", "1", "--minutes", "1", "--release", "7bbb9fb4", "--only", *FAULTS_OF_0_3)
+    # A freeze provokes Celery's fault only if it meets an acknowledgement, so that action needs several rounds.
+    code, output = drill(tmp_path, "--seed", "1", "--minutes", "3", "--release", "7bbb9fb4", "--only", *FAULTS_OF_0_3)
     assert code == 1
     assert [violation for violation in FAULTS_OF_0_3.values() if violation not in output] == []
