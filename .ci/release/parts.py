@@ -21,6 +21,7 @@ CALLBACKS = "tests/e2e/test_{apache,callback_credentials,callback_rewrites}.py"
 OAUTH = "tests/e2e/test_{refused,revoked}_tokens.py"
 NOTIFICATIONS = "tests/e2e/test_notifications.py"
 CLOCKS = "tests/e2e/test_{restore_after_clock_step,rewinds,wrong_clocks}.py"
+STORAGE = "tests/e2e/test_{continuous_backup_operations,disk_full,early_deletion,erase}.py"
 COPIES = "tests/e2e/test_{bulk_copy,schedule_exports}.py"
 MONTH = "tests/integration/diagnostics/test_check_month.py"
 MEMBERSHIP = "tests/sim/test_membership_sim.py"
@@ -195,10 +196,11 @@ PARTS = [
     Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}", tests=NOTIFICATIONS),
     Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}", tests=CLOCKS, protects_data=True),
     Part("copies", "Large copies of jobs and exports of schedules.", f"{SOAK} {COPIES}", tests=COPIES),
+    Part("storage", "Full disks, backups, erasure and deletion by age.", f"{SOAK} {STORAGE}", tests=STORAGE, protects_data=True),
     Part(
         "processes",
-        "The remaining long tests of real processes, such as large disks and the cluster demo.",
-        f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS, CLOCKS, COPIES)}",
+        "The remaining long tests of real processes, such as the console, crontabs and the cluster demo.",
+        f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS, CLOCKS, COPIES, STORAGE)}",
         tests="tests/e2e",
         uses=(TYPESCRIPT_BUILD,),
         protects_data=True,
