@@ -51,6 +51,7 @@ def process_bytes(pid: int) -> int:
 
 
 def _parent_of(pid: int) -> int:
-    with suppress(psutil.Error):
-        return psutil.Process(pid).ppid()
+    if sys.platform == "linux":  # Nothing is measured elsewhere, and on Windows each of these calls would list every process.
+        with suppress(psutil.Error):
+            return psutil.Process(pid).ppid()
     return 0

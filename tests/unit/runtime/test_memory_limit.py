@@ -6,6 +6,7 @@ import os
 import platform
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -154,6 +155,15 @@ def test_a_tree_counts_all_descendants_and_no_other_process(monkeypatch):
     del parents[13]
     parents[14] = 11
     assert tree.used_bytes() == 78
+
+
+@pytest.mark.parametrize("platform", ["win32", "darwin"])
+def test_a_tree_reads_no_process_where_memory_is_not_measured(monkeypatch, platform):
+    read = []
+    monkeypatch.setattr("wheelsched.runtime.memory_use.sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr("psutil.Process", lambda pid: read.append(pid) or SimpleNamespace(ppid=lambda: 0))
+    assert ProcessTree(os.getpid()).used_bytes() == 0
+    assert read == []
 
 
 @pytest.mark.slow
