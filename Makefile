@@ -13,18 +13,12 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV := .venv
 PYTHON := $(VENV)/bin/python
 STAMP := $(VENV)/.setup-done
-# Python 3.11 or later; PYTHON3=python3.12 make setup chooses another.
-PYTHON3 ?= python3
-# The versions of Python that pyproject.toml lists. CI tests the first and the last.
-PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)",/\1/p' pyproject.toml)
-# The release check runs on the last.
-NEWEST_PYTHON := python$(lastword $(PYTHONS))
-NEWEST_VENV := build/$(NEWEST_PYTHON)
-PYTHON_VERSION := $(shell "$$(command -v $(PYTHON) || echo $(PYTHON3))" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
-IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
-# A later Python gets the latest packages instead, because the locked ones may have no wheels for it.
-LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
-LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
+PYTHON_VERSION := $(shell cat .python-version)
+# The interpreter that creates the environment. PYTHON3=/path/to/python make setup chooses another.
+PYTHON3 ?= $(shell command -v python$(PYTHON_VERSION) || echo python3)
+IS_RIGHT_VERSION := -c 'import sys; sys.exit("%d.%d" % sys.version_info[:2] != "$(PYTHON_VERSION)")'
+LOCK_URL = $(shell $(PYTHON) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
+LOCKED = PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL)
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 # Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
 # make test-slow TESTS=tests/e2e runs only that folder, and WITHOUT=tests/e2e all the others.
@@ -44,10 +38,10 @@ PIP_INSTALL = $(LOCKED) $(PYTHON) -m pip install --quiet --disable-pip-version-c
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
 TYPESCRIPT := sdk/typescript
 NPM := npm --prefix $(TYPESCRIPT) --silent
-# Empty without Node.js 20 or later. The TypeScript SDK is then neither linted nor tested.
+# Empty without Node.js 26 or later. The TypeScript SDK is then neither linted nor tested.
 NODE_STAMP := $(shell sh $(TYPESCRIPT)/has-node && echo $(TYPESCRIPT)/node_modules/.installed)
 PEERS_STAMP := $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
-NO_NODE := echo "Node.js 20 or later was not found: skipping the TypeScript SDK"
+NO_NODE := echo "Node.js 26 or later was not found: skipping the TypeScript SDK"
 VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
 FORMAT = $(shell sed -n 's/^NEWEST_FORMAT.*= //p' wheelsched/model/formats.py)
 IMAGE ?= wheelsched:$(VERSION)
@@ -57,16 +51,15 @@ ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
 setup: $(STAMP)
 
-# The environment's Python is a link, which breaks if that Python is upgraded or removed. The environment is then created again.
-IS_BROKEN := $(shell test -L $(PYTHON) && test ! -e $(PYTHON) && echo yes)
+# The environment is created again if it has another version of Python, or if its link to Python broke when that was removed.
+IS_BROKEN := $(shell test -L $(PYTHON) && ! $(PYTHON) $(IS_RIGHT_VERSION) 2>/dev/null && echo yes)
 .PHONY: $(if $(IS_BROKEN),$(STAMP))
 
 $(STAMP): $(BUILD_INPUTS)
-	@$(PYTHON3) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "wheelsched needs Python 3.11 or later; $(PYTHON3) is $$($(PYTHON3) --version 2>&1 || echo missing). PYTHON3=python3.12 make setup chooses another." >&2; exit 1; }
-	@test -n "$(IS_SUPPORTED)" || echo "warning: wheelsched supports Python $(firstword $(PYTHONS)) to $(lastword $(PYTHONS)), and this is $(PYTHON_VERSION)." \
-	  "Its dependencies may fail to install. To choose another Python: rm -rf $(VENV); PYTHON3=python$(lastword $(PYTHONS)) make setup" >&2
-	@test -x $(PYTHON) || $(PYTHON3) -m venv $(if $(IS_BROKEN),--clear) $(VENV) >/dev/null || { rm -rf $(VENV); \
+	@$(PYTHON) $(IS_RIGHT_VERSION) 2>/dev/null || $(PYTHON3) $(IS_RIGHT_VERSION) 2>/dev/null || { \
+	  echo "wheelsched needs Python $(PYTHON_VERSION), and $(PYTHON3) is $$($(PYTHON3) --version 2>/dev/null || echo missing)." \
+	    "Install it, for example with: uv python install $(PYTHON_VERSION). If it is not on the PATH, add PYTHON3=/path/to/python." >&2; exit 1; }
+	@$(PYTHON) $(IS_RIGHT_VERSION) 2>/dev/null || $(PYTHON3) -m venv $(if $(IS_BROKEN),--clear) $(VENV) >/dev/null || { rm -rf $(VENV); \
 	  echo "$(PYTHON3) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@command -v cc >/dev/null || command -v gcc >/dev/null || \
 	  echo "no C compiler found: the timing wheel will run in Python, slower; on Debian and Ubuntu: apt-get install gcc python3-dev, then touch pyproject.toml" >&2
@@ -115,15 +108,9 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 
 # Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
 # It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
-release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP) newest-venv)
-	@VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
+release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP))
+	@VENV=$(VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
 	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(if $(filter-out 0,$(COMMIT)),--commit) $(PARTS)
-
-.PHONY: newest-venv
-newest-venv:
-	@command -v $(NEWEST_PYTHON) >/dev/null || { \
-	  echo "the release check needs $(NEWEST_PYTHON); install it, or run: .ci/run make release-check" >&2; exit 1; }
-	@$(MAKE) --silent VENV=$(NEWEST_VENV) PYTHON3=$(NEWEST_PYTHON) $(NEWEST_VENV)/.extra-test
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
@@ -177,7 +164,7 @@ lint: $(VENV)/.extra-test $(VENV)/.extra-dev $(NODE_STAMP)
 
 # Pins the packages that pyproject.toml adds, and keeps the other pins. make lock ARGS=--upgrade moves them all to the latest versions.
 lock: $(VENV)/.extra-lock
-	@$(PYTHON) -m uv pip compile --quiet --universal --all-extras --no-annotate --python-version $(firstword $(PYTHONS)) $(ARGS) \
+	@$(PYTHON) -m uv pip compile --quiet --universal --all-extras --no-annotate --python-version $(PYTHON_VERSION) $(ARGS) \
 	  --custom-compile-command 'make lock' -o requirements.lock pyproject.toml $(WITHOUT_HOSTS)
 
 # Needs clang. make fuzz MINUTES=30
@@ -189,8 +176,8 @@ docs: $(VENV)/.extra-docs
 
 # The last step of docs/contributing/releasing.md. It records the documented names and, for a new format, data fixtures.
 # It fails while any part of the release check has not passed.
-release-record: $(VENV)/.extra-test newest-venv
-	VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) $(PYTHON) .ci/release-check --verify
+release-record: $(VENV)/.extra-test
+	VENV=$(VENV) $(PYTHON) .ci/release-check --verify
 	$(PYTHON) -m tests.public.record
 	$(PYTHON) -m tests.formats.record
 	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py
@@ -232,9 +219,9 @@ build/systemd/debian:
 build/systemd/wheels/.done: $(STAMP)
 	@mkdir -p $(@D)
 	@$(PYTHON) -c 'import sys, tomllib; p = tomllib.load(sys.stdin.buffer); print(*p["build-system"]["requires"], *p["project"]["dependencies"], *p["project"]["optional-dependencies"]["notify"], sep="\n")' <pyproject.toml >$@
-	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
+	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --python-version $(PYTHON_VERSION) --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
 
-# make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.13-slim
+# make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.14-slim
 image:
 	$(or $(ENGINE),$(error make image needs docker or podman or buildah)) build $(if $(BASE),--build-arg BASE=$(BASE)) \
 	  -f conf/container/Containerfile -t $(IMAGE) .

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+VENV: Final = os.environ.get("VENV", ".venv")
 RESULTS: Final = ".ci/release/results.jsonl"
 # Every part depends on these: the pinned packages, the build, and the code that starts the part.
 COMMON_INPUTS: Final = ("pyproject.toml", "requirements.lock", "setup.py", "native", ".ci/release-check", ".ci/release/part.py")
@@ -41,7 +42,6 @@ class Part:
         uses: Names for what it overwrites or locks outside its temporary folders. Two parts that share a name never run at once.
         prepare: A command that installs what it needs. These commands run in turn, before any part starts.
         packages: The Debian packages that it needs besides those of `.ci/install-tools`. The weekly workflow installs them.
-        newest_python: If False, it runs in the development environment instead of on the newest supported Python.
         by_default: If False, it runs only when it is named.
     """
 
@@ -55,13 +55,7 @@ class Part:
     uses: tuple[str, ...] = ()
     prepare: str = ""
     packages: str = ""
-    newest_python: bool = True
     by_default: bool = True
-
-    @property
-    def venv(self) -> str:
-        development = os.environ.get("VENV", ".venv")
-        return os.environ.get("NEWEST_VENV", development) if self.newest_python else development
 
     def can_run_beside(self, other: "Part") -> bool:
         return not (self.alone or other.alone or set(self.uses) & set(other.uses))
@@ -71,7 +65,7 @@ class Part:
         return {
             "files": _digest([(name, _file_digest(ROOT / name)) for name in self.input_files()]),
             "definition": _digest((self.command, self.inputs, self.prepare, self.packages)),
-            "Python": _python_version(self.venv),
+            "Python": _python_version(),
             "environment variables": _digest(sorted(item for item in os.environ.items() if SETTINGS.fullmatch(item[0]))),
         }
 
@@ -110,9 +104,9 @@ def _file_digest(path: Path) -> str:
 
 
 @functools.cache
-def _python_version(venv: str) -> str:
+def _python_version() -> str:
     code = "import platform, sys; print(platform.python_version() + sys.abiflags, sys.platform, platform.machine())"
-    return subprocess.run([ROOT / venv / "bin/python", "-c", code], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    return subprocess.run([ROOT / VENV / "bin/python", "-c", code], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
 def _with_test_imports(names: list[str]) -> set[str]:

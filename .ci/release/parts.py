@@ -116,7 +116,6 @@ PARTS = [
         "oldest-libraries",
         "More tests with the oldest supported Celery and other libraries.",
         ".ci/previous-celery all; .ci/lowest-libraries all",
-        newest_python=False,  # Those versions do not support it.
     ),
     Part(
         "sanitizer",
@@ -279,28 +278,19 @@ PARTS = [
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
         packages="mmdebstrap",
-        newest_python=False,
-        inputs=(
-            *OPERATING,
-            "conf",
-            "wheelsched/commands",
-            "tests/release/check_systemd.py",
-            *SYSTEMD_GUIDES,
-        ),  # pip chooses the machines' packages for the Python that runs it, and they have the oldest.
+        inputs=(*OPERATING, "conf", "wheelsched/commands", "tests/release/check_systemd.py", *SYSTEMD_GUIDES),
     ),
     on_pods("pods-clients", "Clients and workloads on real pods.", "tests/pods/check_failover.py tests/pods/check_workloads.py"),
     on_pods("pods-procedures", "The Kubernetes guide's rollout, restore, upgrade and rollback.", "tests/pods/check_procedures.py"),
     on_pods("pods-members", "Scaling the cluster and replacing a volume.", "tests/pods/check_members.py"),
     on_pods("pods-guards", "The upgrades that the chart rejects.", "tests/pods/check_guards.py"),
     on_pods("pods-repairs", "The repairs of failed rollouts.", "tests/pods/check_repairs.py"),
-    # This part and `arm64` emulate the oldest Python, so they install packages for that one.
     Part(
         "windows",
         "A developer's work on Windows, under Wine.",
         f"{MAKE} windows-test",
         uses=(APT,),
         prepare=RELEASE_EXTRA,
-        newest_python=False,
         inputs=(*LAPTOP, ".ci/windows-test", ".ci/emulation.sh"),
     ),
     Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms", inputs=LAPTOP),
@@ -310,7 +300,6 @@ PARTS = [
         f"{MAKE} arm-test",
         uses=(APT,),
         prepare=RELEASE_EXTRA,
-        newest_python=False,
         inputs=(*ENGINE, "tests/platforms", "tests/unit/engine/test_golden_logs.py", ".ci/arm-test", ".ci/emulation.sh"),
     ),
     Part(
@@ -360,13 +349,12 @@ PARTS = [
         ),
     ),
     Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow", inputs=CELERY_APPLICATIONS),
-    # These check the benchmarks' scripts, so they run before measuring, in the environment that `make bench` uses.
+    # These check the benchmarks' scripts, so they run before measuring.
     Part(
         "load-benchmarks",
         "The benchmarks of backlogs, faults and heavy neighbours, at a tiny size.",
         f"{IN_FULL} {PYTEST} -m 'soak and load_benchmark' {BENCHMARKS}",
         alone=True,
-        newest_python=False,
         by_default=False,
     ),
     Part(
@@ -374,7 +362,6 @@ PARTS = [
         "The benchmarks that count instructions, at a tiny size.",
         f"{IN_FULL} {PYTEST_PARALLEL} -m 'soak and instruction_benchmark' {BENCHMARKS}",
         packages="valgrind",
-        newest_python=False,
         by_default=False,
     ),
     Part(
@@ -383,7 +370,6 @@ PARTS = [
         f"{IN_FULL} {PYTEST} -m 'soak and not (load_benchmark or instruction_benchmark)' {BENCHMARKS}",
         alone=True,
         prepare=f"{MAKE} benchmarks/peers/node_modules/.installed",
-        newest_python=False,
         by_default=False,
     ),
 ]

@@ -41,9 +41,9 @@ class Checkout:
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
 
-    def set_python(self, version, venv="build/venv"):
-        self.write(f"{venv}/bin/python", f"#!/bin/sh\necho {version}\n")
-        (self.root / venv / "bin/python").chmod(0o755)
+    def set_python(self, version):
+        self.write("build/venv/bin/python", f"#!/bin/sh\necho {version}\n")
+        (self.root / "build/venv/bin/python").chmod(0o755)
 
     def declare(self, **parts):
         """Declare parts by their fields. Each notes its start, then runs its `command` if it has one, and notes its end."""
@@ -266,15 +266,6 @@ def test_preparations_run_once_before_any_part_and_a_failed_one_fails_its_part(c
     assert checkout.run(exit_code=1) == ["a", "b", "c"]
     assert checkout.events()[0] == "installed" and checkout.events().count("installed") == 1
     assert "these parts remain: d\n" in checkout.output
-
-
-def test_a_part_gets_the_newest_python_unless_it_declines(checkout):
-    checkout.set_python("3.15.0", "build/newest")
-    checkout.environment["NEWEST_VENV"] = "build/newest"
-    show = {"command": "$VENV/bin/python >>build/events"}
-    checkout.declare(a=show, b=show | {"newest_python": False})
-    checkout.run("--at-once", "1")
-    assert checkout.events() == ["+a", "3.15.0", "-a", "+b", "3.14.0", "-b"]
 
 
 def test_a_second_run_in_the_same_checkout_is_rejected(checkout):
