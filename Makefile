@@ -17,7 +17,7 @@ PYTHON_VERSION := $(shell cat .python-version)
 # The interpreter that creates the environment. PYTHON3=/path/to/python make setup chooses another.
 PYTHON3 ?= $(shell command -v python$(PYTHON_VERSION) || echo python3)
 IS_RIGHT_VERSION := -c 'import sys; sys.exit("%d.%d" % sys.version_info[:2] != "$(PYTHON_VERSION)")'
-LOCK_URL = $(shell $(PYTHON) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
+LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
 LOCKED = PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL)
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 # Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
@@ -60,9 +60,9 @@ $(STAMP): $(BUILD_INPUTS)
 	  echo "wheelsched needs Python $(PYTHON_VERSION), and $(PYTHON3) is $$($(PYTHON3) --version 2>/dev/null || echo missing)." \
 	    "Install it, for example with: uv python install $(PYTHON_VERSION). If it is not on the PATH, add PYTHON3=/path/to/python." >&2; exit 1; }
 	@$(PYTHON) $(IS_RIGHT_VERSION) 2>/dev/null || $(PYTHON3) -m venv $(if $(IS_BROKEN),--clear) $(VENV) >/dev/null || { rm -rf $(VENV); \
-	  echo "$(PYTHON3) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+	  echo "$(PYTHON3) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python$(PYTHON_VERSION)-venv" >&2; exit 1; }
 	@command -v cc >/dev/null || command -v gcc >/dev/null || \
-	  echo "no C compiler found: the timing wheel will run in Python, slower; on Debian and Ubuntu: apt-get install gcc python3-dev, then touch pyproject.toml" >&2
+	  echo "no C compiler found: the timing wheel will run in Python, slower; on Debian and Ubuntu: apt-get install gcc python$(PYTHON_VERSION)-dev, then touch pyproject.toml" >&2
 	@echo "installing into $(VENV) (a few minutes the first time)"
 	@$(PIP_INSTALL) -e '.[plot]' $(WITHOUT_HOSTS)
 	@$(PYTHON) -m wheelsched.cli version
@@ -206,20 +206,22 @@ binary-portable:
 binary-test: binary $(VENV)/.extra-test
 	$(PYTHON) -m pytest -q --durations=2 tests/release/check_executable.py
 
-# Needs root, mmdebstrap and /dev/fuse. The machines have no network, so their Debian and their Python packages are fetched first.
+# Needs root, mmdebstrap, micromamba and /dev/fuse. The machines have no network, so their Debian and their Python packages are fetched first.
 .PHONY: systemd-test
 systemd-test: binary $(VENV)/.extra-test build/systemd/debian build/systemd/wheels/.done
 	$(PYTHON) -m pytest -q --durations=5 tests/release/check_systemd.py $(ARGS)
 
 build/systemd/debian:
 	@rm -rf $@.part; mkdir -p $(@D)
-	@mmdebstrap --variant=apt --include=systemd-sysv,dbus,python3-venv,openssl,curl,ca-certificates,bindfs bookworm $@.part $(WITHOUT_HOSTS)
+	@mmdebstrap --variant=apt --include=systemd-sysv,dbus,openssl,curl,ca-certificates,bindfs bookworm $@.part $(WITHOUT_HOSTS)
+	@micromamba create -q -y --always-copy -p "$$PWD/$@.part/opt/python" --relocate-prefix /opt/python -c conda-forge python=$(PYTHON_VERSION) $(WITHOUT_HOSTS)
+	@ln -s /opt/python/bin/python$(PYTHON_VERSION) $@.part/usr/local/bin
 	@mv $@.part $@
 
 build/systemd/wheels/.done: $(STAMP)
 	@mkdir -p $(@D)
 	@$(PYTHON) -c 'import sys, tomllib; p = tomllib.load(sys.stdin.buffer); print(*p["build-system"]["requires"], *p["project"]["dependencies"], *p["project"]["optional-dependencies"]["notify"], sep="\n")' <pyproject.toml >$@
-	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --python-version $(PYTHON_VERSION) --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
+	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
 
 # make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.14-slim
 image:

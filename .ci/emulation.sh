@@ -2,6 +2,7 @@
 # What windows-test and arm-test share. Source this in the project's root.
 
 python=$(realpath -s "${VENV:-.venv}/bin/python")
+version=$(<.python-version)
 
 # install_packages NAME...: install Debian's packages, unless all are there. This needs root.
 install_packages() {
@@ -12,11 +13,11 @@ install_packages() {
 
 # install_python FOLDER PLATFORM [PACKAGE...]: install another platform's CPython from conda-forge, unless it is there.
 install_python() {
-  [[ ! -e $1/.complete ]] || return 0
+  [[ ! -e $1/.python-$version ]] || return 0
   command -v micromamba >/dev/null || { echo "$0 needs micromamba" >&2; exit 1; }
   rm -rf "$1"
-  CONDA_OVERRIDE_WIN=10 CONDA_OVERRIDE_GLIBC=2.36 micromamba create -q -y -p "$1" -c conda-forge --platform "$2" --no-pyc python=3.11 "${@:3}"
-  touch "$1/.complete"
+  CONDA_OVERRIDE_WIN=10 CONDA_OVERRIDE_GLIBC=2.36 micromamba create -q -y -p "$1" -c conda-forge --platform "$2" --no-pyc "python=$version" "${@:3}"
+  touch "$1/.python-$version"
 }
 
 # copy_sources FOLDER PATH...: copy files of the working tree, including uncommitted ones, without what was built from them.

@@ -273,7 +273,7 @@ PARTS = [
     ),
     Part(
         "systemd",
-        "The guides under a real systemd. It needs root and /dev/fuse.",
+        "The guides under a real systemd. It needs root, micromamba and /dev/fuse.",
         f"{MAKE} systemd-test",
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,

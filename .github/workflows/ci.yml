@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init # The tests create network namespaces and mount file systems.
     steps:
       - uses: actions/checkout@v4

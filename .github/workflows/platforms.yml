@@ -16,7 +16,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [windows-latest, macos-latest]
-        python: ["3.11", "3.14"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 40
     defaults:
@@ -28,7 +27,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install -c requirements.lock . -r tests/platforms/requirements.txt
       - run: rm -r wheelsched # The tests must import the installed package.
       - run: python -m pytest -c tests/platforms/standalone.ini tests/platforms

@@ -113,7 +113,9 @@ def build(target: Path, glibc_max: str = "") -> None:
         sys.exit("The executable can be built only on Linux.")
     compiler = os.environ.get("CC", "cc")
     if missing_modules() or subprocess.run([compiler, "-E", "-"], input=b"#include <zlib.h>", capture_output=True).returncode:
-        sys.exit("The executable needs the compiled modules and zlib's header. On Debian, install gcc, python3-dev and zlib1g-dev.")
+        sys.exit(
+            "The executable needs the compiled modules and zlib's header. Install Python's headers and, on Debian, gcc and zlib1g-dev."
+        )
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         folder = collect(scratch)
@@ -128,8 +130,8 @@ def build(target: Path, glibc_max: str = "") -> None:
     target.chmod(0o755)
     print(f"Built {target} ({target.stat().st_size / 1e6:.0f} MB), which needs glibc {glibc[0]}.{glibc[1]} or later.")
     print(f"It contains Python {platform.python_version()}.")
-    if sys.version_info < (3, 14) or is_python_unoptimised():
-        print("A node is faster on an optimised Python 3.14, which `make binary-portable` fetches.")
+    if is_python_unoptimised():
+        print("A node is faster on an optimised Python, which `make binary-portable` fetches.")
 
 
 if __name__ == "__main__":

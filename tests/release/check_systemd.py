@@ -36,8 +36,8 @@ def block_with(page, text):
     return next(block.text for block in all_blocks_of(ROOT / "docs" / page) if text in block.text)
 
 
-VENV_PATTERN = r"python3 -m venv.*\n.*"
-VENV_LINES = re.search(VENV_PATTERN, block_with("deploying.md", "python3 -m venv"))[0]
+VENV_PATTERN = r"python3\.14 -m venv.*\n.*"
+VENV_LINES = re.search(VENV_PATTERN, block_with("deploying.md", "python3.14 -m venv"))[0]
 INSTALLATIONS = {
     "venv": f"ln -s {VENV} $RELEASE",
     "executable": re.search(r"`(install -D build/bin/.*?)`", (ROOT / "docs/executable.md").read_text())[1],
@@ -249,7 +249,7 @@ def test_the_unit_of_release_0_6_cannot_start_beside_a_failed_share(tmp_path, ve
     with open_site(tmp_path, venv_layer, 1, "venv") as operator:
         unit = subprocess.check_output(["git", "show", "66ac82d8:conf/systemd/wheelsched.service"], cwd=ROOT)
         (tmp_path / "home/clone/conf/systemd/wheelsched.service").write_bytes(unit)
-        for text in ("NODE=n1", "python3 -m venv", "openssl req", "config check"):
+        for text in ("NODE=n1", "python3.14 -m venv", "openssl req", "config check"):
             operator.run(block_with("deploying.md", text))
         (machine,) = operator.machines
         machine.run("systemctl is-active wheelsched; systemctl kill -s KILL share; sleep 2; ! systemctl restart wheelsched")
@@ -273,7 +273,7 @@ def test_a_cluster_with_host_names_forms_and_survives_the_upgrade_steps_and_a_po
 def test_a_bad_setting_stops_the_guide_and_a_loopback_name_is_explained(tmp_path, venv_layer):
     with open_site(tmp_path, venv_layer, 2, "venv") as operator:
         machine, start = operator.machines[0], block_with("deploying.md", "config check")
-        for text in ("NODE=n1", "python3 -m venv", "openssl req"):
+        for text in ("NODE=n1", "python3.14 -m venv", "openssl req"):
             operator.run(block_with("deploying.md", text), [1])
         operator.run(f"echo 'colour: blue' >> $CONFIG\n{start}", [1])
         assert "colour" in (tmp_path / "home/n1").read_text() and machine.show("wheelsched", "UnitFileState") == "disabled"

@@ -40,8 +40,8 @@ for index in "${!needed[@]}"; do
   fi
 done
 
-for program in systemctl python3; do
-  printf '#!/bin/sh\nexec "%s" "%s" "$@"\n' "$python" "$(dirname "$0")/$program.py" >"/run/bin/$program"
+for program in systemctl python3.14; do
+  printf '#!/bin/sh\nexec "%s" "%s" "$@"\n' "$python" "$(dirname "$0")/${program%.*}.py" >"/run/bin/$program"
   chmod +x "/run/bin/$program"
 done
 exec env -i HOME="$HOME" PATH=/run/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin "$@"

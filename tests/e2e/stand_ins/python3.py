@@ -1,4 +1,4 @@
-"""Stands in for `python3 -m venv`, and for that environment's `pip install .`, because tests cannot download packages.
+"""Stands in for `python3.14 -m venv`, and for that environment's `pip install .`, because tests cannot download packages.
 
 The environment is real. It links to the package in the working directory, and takes the dependencies from the tests' own environment.
 """

@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
-from tests.harness.skips import OTHER_PYTHON, compiled_or_skip
+from tests.harness.skips import compiled_or_skip
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import format_place
@@ -31,7 +31,7 @@ BATCHES: Final = 4
 CREATE_MAX, PAIR_MAX = 505, 980
 PLACED_CREATE_MAX, PLACED_PAIR_MAX = 169, 343
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason=OTHER_PYTHON)]
+pytestmark = pytest.mark.virtual_time
 compiled_or_skip("rows")
 
 

@@ -19,7 +19,6 @@ import msgspec
 import pytest
 import structlog
 
-from tests.harness.skips import OTHER_PYTHON
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client, NewJob, auto_batch, encoding
 from wheelsched.client.async_transport import PooledTransport
@@ -35,7 +34,7 @@ PAYLOAD: Final = {"at": 1.5, "text": "x" * 100}
 _AT: Final = "2026-01-01T00:00:00Z"
 _JOB: Final = {"job_id": "job_1", "queue": "mail", "status": "QUEUED", "fire_at": _AT, "payload": PAYLOAD}
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason=OTHER_PYTHON)]
+pytestmark = pytest.mark.virtual_time
 
 
 class StandIn:
