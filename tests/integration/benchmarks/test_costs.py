@@ -28,8 +28,8 @@ from wheelsched.testing import open_test_node
 BATCH: Final = 100
 BATCHES: Final = 4
 # Instructions a job, 1 to 3 % above the counts. With the caller's own keys, a batch is spread over all 8 groups.
-CREATE_MAX, PAIR_MAX = 505, 980
-PLACED_CREATE_MAX, PLACED_PAIR_MAX = 169, 343
+CREATE_MAX, PAIR_MAX = 465, 930
+PLACED_CREATE_MAX, PLACED_PAIR_MAX = 132, 290
 
 pytestmark = pytest.mark.virtual_time
 compiled_or_skip("rows")

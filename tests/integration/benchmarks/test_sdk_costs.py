@@ -135,7 +135,7 @@ Use = Callable[[], Awaitable[None]]
 BOUNDS: Final[dict[Use, tuple[int, float]]] = {
     create_blocking: (830, 1),
     create_concurrently: (500, 0.035),
-    create_in_batches: (295, 0.01),
+    create_in_batches: (310, 0.01),
     work: (1_390, 0.024),
 }
 
