@@ -20,7 +20,7 @@ try:
     from kombu import Connection
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.4 or later ({error}); run pip install celery", name=error.name) from error
+    raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.6 or later ({error}); run pip install celery", name=error.name) from error
 
 from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
 from wheelsched.celery.groups import in_batches

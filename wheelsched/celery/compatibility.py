@@ -10,7 +10,7 @@ import celery
 from celery.exceptions import ImproperlyConfigured
 
 DRIVER: Final = "wheelsched"
-_RELEASE_MIN: Final = (5, 4)
+_RELEASE_MIN: Final = (5, 6)
 TRANSPORT_NAMES: Final = (
     "celery._state:_get_active_apps",
     "celery._state:get_current_worker_task",
@@ -41,13 +41,13 @@ class UnsupportedFeature(ImproperlyConfigured):
 def check_names(names: tuple[str, ...]) -> None:
     """Raise `UnsupportedFeature` if the installed Celery is too old, or lacks one of `names`."""
     if tuple(celery.VERSION[:2]) < _RELEASE_MIN:
-        raise UnsupportedFeature(f"wheelsched needs Celery 5.4 or later, but {celery.__version__} is installed; upgrade Celery")
+        raise UnsupportedFeature(f"wheelsched needs Celery 5.6 or later, but {celery.__version__} is installed; upgrade Celery")
     for name in names:
         try:
             pkgutil.resolve_name(name)
         except (ImportError, AttributeError):
             raise UnsupportedFeature(
-                f"Celery {celery.__version__} does not have {name}, which wheelsched needs; use Celery 5.4 to 5.7, or upgrade wheelsched"
+                f"Celery {celery.__version__} does not have {name}, which wheelsched needs; use Celery 5.6 or 5.7, or upgrade wheelsched"
             ) from None
 
 
