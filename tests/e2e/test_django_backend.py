@@ -47,7 +47,7 @@ def test_the_check_warns_in_a_project_that_has_not_imported_the_tasks_api(projec
 
 
 def test_a_worker_runs_a_task_once_and_records_its_result(project, node):
-    """`.ci/lowest-libraries` repeats this with django-tasks 0.9 and 0.10."""
+    """`.ci/lowest-libraries` repeats this on Django 5.2, also with django-tasks 0.9 and 0.10."""
     project.environment["WHEELSCHED_URL"] = node.url
     append(project, "config/settings.py", "INSTALLED_APPS += ['django_tasks']\n")
     assert "no issues" in project.run("manage.py", "check")
