@@ -87,11 +87,8 @@ def mentioned(value: Any) -> Iterator[type]:
 
 
 def option_bases(cls: Any) -> list[type]:
-    """Return the bases of a TypedDict, which Python 3.11 does not keep, from its source."""
-    if not typing.is_typeddict(cls):
-        return []
-    words = re.findall(r"\w+", inspect.getsource(cls).partition("\n")[0].partition("(")[2])
-    return [base for word in words if typing.is_typeddict(base := vars(sys.modules[cls.__module__]).get(word))]
+    """Return the bases of a TypedDict, which are not in its `__bases__`."""
+    return [base for base in cls.__orig_bases__ if typing.is_typeddict(base)] if typing.is_typeddict(cls) else []
 
 
 def members(cls: Any) -> Iterator[tuple[str, Any]]:

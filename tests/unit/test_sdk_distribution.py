@@ -16,7 +16,6 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCES = runpy.run_path(str(ROOT / "sdk/python/sources.py"))
 REQUIREMENTS = tomllib.loads((ROOT / "sdk/python/pyproject.toml").read_text())["project"]["dependencies"]
 WITH_OTLP_EXPORTER = {"requests", "urllib3"}
-FOR_TYPE_CHECKERS = {"typing_extensions"}
 # Each of these is imported only for an application that uses it itself.
 OPTIONAL = {
     "amqp",
@@ -42,8 +41,7 @@ def files() -> list[Path]:
 @pytest.mark.slow
 def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies(files: list[Path]) -> None:
     required = {line.partition(">=")[0] for line in REQUIREMENTS}
-    allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_OTLP_EXPORTER, *FOR_TYPE_CHECKERS, *OPTIONAL}
-    allowed.add("annotationlib")  # It is in the standard library from Python 3.14 on, and is imported only there.
+    allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_OTLP_EXPORTER, *OPTIONAL}
     outside = [
         f"{file.relative_to(ROOT)} imports {name}"
         for file in files

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, get_args, get_origin, overload
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin, overload
 from zoneinfo import ZoneInfo
 
 from msgspec import Raw
@@ -41,15 +41,7 @@ from wheelsched.worker.payloads.results import Child, as_child, upstream_result
 from wheelsched.worker.payloads.schema import Schema
 from wheelsched.worker.payloads.step_results import SavedStep, encode_step_result, has_not_run, step_result
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    P_co = TypeVar("P_co", covariant=True, default=Any)
-else:  # Before Python 3.13, a type variable cannot have a default at run time.
-    from typing import TypeVar
-
-    P_co = TypeVar("P_co", covariant=True)
-
+P_co = TypeVar("P_co", covariant=True, default=Any)
 T = TypeVar("T")
 
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import types
 import typing
 from collections.abc import Mapping
 from typing import Any, Final
@@ -41,7 +40,7 @@ class Schema:
         try:
             self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_custom)
         except TypeError:
-            if typing.get_origin(kind) not in (typing.Union, types.UnionType):
+            if typing.get_origin(kind) is not typing.Union:
                 raise
             # msgspec rejects a union of several object types unless they are tagged. Try each in turn.
             self._alternatives = [Schema(member, is_nested=is_nested) for member in typing.get_args(kind)]

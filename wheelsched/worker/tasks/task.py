@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -44,16 +44,9 @@ from wheelsched.worker.tasks.task_fan_out import TaskFanOut
 from wheelsched.worker.tasks.task_options import RETENTIONS, check_names
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
     from wheelsched import client
 
-    P = TypeVar("P", default=Any)
-else:  # Before Python 3.13, a type variable cannot have a default at run time.
-    from typing import TypeVar
-
-    P = TypeVar("P")
-
+P = TypeVar("P", default=Any)
 R = TypeVar("R")
 T = TypeVar("T")
 
