@@ -239,9 +239,9 @@ def _exporter(name: str) -> Any:
 
 
 def _http_exporter_options() -> dict[str, Any]:
-    """Return the options that make the exporter accept a collector's certificate on every Python, if 3.11 accepts it.
+    """Return the options that make the exporter trust the same kinds of authority as the SDK and the node.
 
-    From Python 3.13 on, urllib3 verifies strictly, and so rejects an authority that was made by a plain `openssl req -x509`.
+    urllib3 verifies strictly, and so rejects an authority that was made by a plain `openssl req -x509`.
     """
     if any(os.environ.get(f"OTEL_PYTHON_EXPORTER_OTLP_HTTP_{scope}CREDENTIAL_PROVIDER") for scope in ("", "TRACES_")):
         return {}  # the provider supplies the session

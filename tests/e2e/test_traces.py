@@ -9,11 +9,9 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import urllib3
 from http_calls import Http, wait_until
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
@@ -162,11 +160,10 @@ def test_a_server_span_has_its_url_but_no_lease_token(make_node: MakeNode, colle
 @pytest.mark.parametrize(
     ("trusted", "name", "result"), [("ca", "IP:127.0.0.1", "SUCCESS"), ("other", "IP:127.0.0.1", "FAILURE"), ("ca", "DNS:other", "FAILURE")]
 )
-def test_a_collector_s_certificate_is_verified_as_on_python_3_11(
+def test_a_collector_s_certificate_is_verified_and_may_come_from_a_plain_authority(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trusted: str, name: str, result: str
 ) -> None:
     authorities = {each: Authority(tmp_path, each, is_plain=True) for each in ("ca", "other")}
-    monkeypatch.setattr(urllib3.util.ssl_, "sys", SimpleNamespace(**vars(sys) | {"version_info": (3, 14)}))
     with Collector() as server:
         server.socket = authorities["ca"].issue("collector", name).server_context().wrap_socket(server.socket, server_side=True)
         variables = {

@@ -54,7 +54,7 @@ class Authority:
         With a negative `days`, the certificate has already expired. `usage` restricts it, for example to `serverAuth`.
         """
         made = Certificate(str(self._folder / f"{file}.pem"), str(self._folder / f"{file}.key"), str(self._folder / f"{file}.both.pem"))
-        # Python 3.13 and later verify certificates strictly, and require these extensions.
+        # By default, Python verifies certificates strictly, and requires these extensions.
         extensions = self._folder / f"{file}.ext"
         extensions.write_text(
             f"subjectAltName={','.join(names)}\nbasicConstraints=critical,CA:false\nsubjectKeyIdentifier=hash\nauthorityKeyIdentifier=keyid\n"

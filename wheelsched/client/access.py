@@ -128,8 +128,8 @@ def _context(ca_file: str | os.PathLike[str] | None, cert_file: str | os.PathLik
         context = ssl.create_default_context(cafile=ca_file)
     except OSError as error:
         raise ValueError(f"ca_file {ca_file} cannot be used: {error.strerror or error}") from error
-    # Python 3.13 changed both defaults. Trust the same authorities on every version, also one made by a plain `openssl req -x509`.
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python's strict default would reject an authority that was made by a plain `openssl req -x509`.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if cert_file is not None:
         try:
             context.load_cert_chain(cert_file, password=_no_password)

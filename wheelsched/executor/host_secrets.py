@@ -155,8 +155,8 @@ def system_tls() -> ssl.SSLContext:
 
 def _new_context(ca_file: str | None) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=ca_file)
-    # Python 3.13 changed both defaults. Trust the same authorities on every version, also one made by a plain `openssl req -x509`.
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python's strict default would reject an authority that was made by a plain `openssl req -x509`.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(("http/1.1",))
     context.sslobject_class = RecordSizedSslObject
     return context

@@ -163,14 +163,7 @@ def test_a_503_does_not_hide_an_earlier_try_that_may_have_been_accepted(server: 
         request_of(server.url, "POST", "/v1/jobs", {"queue": "q"}, headers={"Idempotency-Key": "k"}, retries=1)
 
 
-@pytest.mark.parametrize("default_flags", [0, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN], ids=["3.11", "3.13"])
-def test_certificates_are_verified_alike_on_every_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, default_flags: int) -> None:
-    def default_context(**_options: Any) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.verify_flags |= default_flags
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", default_context)
+def test_certificates_are_not_verified_strictly_and_an_intermediate_authority_may_be_trusted(tmp_path: Path) -> None:
     flags = Access(ca_file=Authority(tmp_path).ca_file, environment={}).tls.verify_flags
     assert flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 
