@@ -143,7 +143,7 @@ async def _wait_exit(process: subprocess.Popen[bytes], job: Job, *, outlives_lea
 
 
 async def _wait_process(process: subprocess.Popen[bytes]) -> None:
-    """Wait for a process to exit. asyncio's subprocesses would cost a thread each on Python 3.11."""
+    """Wait for a process to exit. Where there is no `pidfd_open`, asyncio's subprocesses would cost a thread each."""
     if process.poll() is not None:
         return
     with suppress(AttributeError, OSError):  # These descriptors need Linux 5.3, and portable builds of Python lack them.

@@ -21,7 +21,8 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
     uvloop, which may be running on virtual time. Callers must therefore set an ordinary loop timer as well.
     """
     loop = asyncio.get_running_loop()
-    libc: Any = ctypes.PyDLL(None) if type(loop).__module__ == "uvloop" else None  # `os` has these calls from Python 3.13 on
+    # `os.timerfd_settime_ns` releases the GIL, so beside a busy thread the loop would wait milliseconds to get it back. `PyDLL` keeps it.
+    libc: Any = ctypes.PyDLL(None) if type(loop).__module__ == "uvloop" else None
     is_possible = hasattr(libc, "timerfd_create")
     file = libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC) if is_possible else -1
     if file < 0:

@@ -12,7 +12,7 @@ T = TypeVar("T")
 def shield(work: Awaitable[T]) -> asyncio.Future[T]:
     """Like `asyncio.shield`, but discard an error that comes after the caller was cancelled.
 
-    Python 3.14 reports such an error as unhandled. Here it is only the response to a request whose client has disconnected.
+    asyncio reports such an error as unhandled. Here it is only the response to a request whose client has disconnected.
     """
     inner = asyncio.ensure_future(work)
     if inner.done():

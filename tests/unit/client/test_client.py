@@ -545,7 +545,7 @@ def test_the_blocking_client_works_beside_a_running_loop(server: FakeServer) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # of Python 3.12 and later: a fork beside threads, as it happens
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # a fork beside threads, as it happens
 def test_a_blocking_client_goes_on_after_a_fork_in_both_processes(server: FakeServer) -> None:
     """gunicorn --preload, Celery's prefork. On one connection each would read the other's answers."""
     with Client(server.url) as client:

@@ -10,7 +10,7 @@ import pytest
 
 @pytest.mark.slow
 def test_a_response_that_nobody_reads_prints_no_traceback():
-    # Python 3.13 reports a file that fails to flush when it is collected. Earlier versions do so only in development mode.
+    # Python reports a file that fails to flush when it is collected.
     command = [sys.executable, "-X", "dev", "-W", "ignore", "-c", "from wheelsched.store.view_process import serve; serve(None)"]
     reader, writer = os.pipe()
     os.close(reader)

@@ -127,7 +127,7 @@ class FairRequestQueue:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # a system call before Python 3.12
+        return asyncio.get_running_loop()
 
     def try_take(self, tenant: str, size: int) -> FairQueueSlot | None:
         """Return a slot for `size` items, or None if the request would have to wait."""

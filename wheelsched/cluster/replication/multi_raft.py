@@ -462,7 +462,7 @@ class MultiRaft:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # cached, because this costs a system call before Python 3.12
+        return asyncio.get_running_loop()
 
     def _check_leads(self, replica: Replica, *, by_lease: bool) -> None:
         if replica.raft.leadership is None or replica.state.format < OLDEST_SERVED:
