@@ -71,9 +71,8 @@ def pack(folder: Path, names: list[str], story: dict[str, Any], archive: Path) -
 
 
 def extract(archive: Path, folder: Path) -> None:
-    """Extract one of this repository's own archives. Python has had extraction filters only since 3.11.4."""
+    """Extract one of this repository's own archives."""
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(folder)
 
 

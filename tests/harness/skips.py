@@ -4,20 +4,12 @@ A test that is too long for CI is marked `soak` instead of being skipped. PYTEST
 """
 
 import os
-import sys
 
 import pytest
 
 PLAIN_PYTHON = "WHEELSCHED_PURE=1 turns the compiled modules off"
-OTHER_PYTHON = "instructions are counted on Python 3.11 only"
-DEFERRED_ANNOTATIONS = "annotations are deferred from Python 3.14 on"
 # Each reason that CI accepts, and whether it applies to this run. Another run in CI covers each of these tests.
-ALLOWED = {
-    PLAIN_PYTHON: os.environ.get("WHEELSCHED_PURE") == "1",
-    OTHER_PYTHON: sys.version_info[:2] != (3, 11),
-    "needs InterpreterPoolExecutor": sys.version_info < (3, 14),
-    DEFERRED_ANNOTATIONS: sys.version_info < (3, 14),
-}
+ALLOWED = {PLAIN_PYTHON: os.environ.get("WHEELSCHED_PURE") == "1"}
 
 
 def compiled_or_skip(name):

@@ -283,13 +283,6 @@ def test_the_purity_check_finds_impure_code(code: str) -> None:
     assert list(impurities(ast.parse(code)))
 
 
-def test_no_code_uses_wait_for() -> None:
-    """In Python 3.11, `asyncio.wait_for` can swallow a cancellation that arrives as its future completes, so a node would never stop."""
-    found = [module for module, file in FILES.items() if "wait_for(" in file.read_text(encoding="utf-8")]
-    found = [module for module in found if not is_within(module, "celery")]  # It has no asyncio, only `threading.Condition.wait_for`.
-    assert not found, f"use asyncio.timeout: {found}"
-
-
 @pytest.mark.parametrize("package", ["api", "worker"])
 def test_no_folder_has_more_than_20_modules(package: str) -> None:
     sizes = {init.parent.name: len(list(init.parent.glob("*.py"))) - 1 for init in (ROOT / package).rglob("__init__.py")}

@@ -139,7 +139,7 @@ def _check_locations(settings: Settings) -> Finding:
 def _check_python(_settings: Settings) -> Finding:
     found = f"{platform.python_implementation()} {platform.python_version()}"
     if sys.implementation.name != "cpython":
-        return Finding("python", "warning", found, "tested with CPython only; install CPython 3.11 or later")
+        return Finding("python", "warning", found, "tested with CPython only; install CPython 3.14")
     if is_python_unoptimised():
         advice = "a node needs less CPU time on an optimised build, such as your distribution's, conda-forge's or the container image's"
         return Finding("python", "warning", f"{found}, built without --enable-optimizations", advice)

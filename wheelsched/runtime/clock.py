@@ -12,7 +12,7 @@ from pathlib import Path
 from wheelsched.core.clock import Clock
 
 # CLOCK_BOOTTIME keeps counting during suspend, so a lease does not outlive a suspended machine. macOS lacks it, but its CLOCK_MONOTONIC
-# counts suspend anyway. Windows has neither, and its `time.monotonic` ticks only every 16 ms before Python 3.13.
+# counts suspend anyway. Windows has neither.
 _MONO_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 _MS_NS = 1_000_000
 # The event loop's timers follow CLOCK_MONOTONIC, which stops during suspend. Sleeping at most a second at a time limits how late a sleeper
@@ -28,7 +28,7 @@ class RealClock:
 
     def mono_ms(self) -> int:
         if _MONO_CLOCK is None:
-            return time.perf_counter_ns() // _MS_NS
+            return time.monotonic_ns() // _MS_NS
         return time.clock_gettime_ns(_MONO_CLOCK) // _MS_NS
 
     async def sleep_until(self, mono_ms: int) -> None:

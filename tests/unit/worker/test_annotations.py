@@ -1,4 +1,4 @@
-"""On Python 3.14, handlers and hooks behave the same with and without `from __future__ import annotations`."""
+"""Handlers and hooks behave the same with and without `from __future__ import annotations`."""
 
 import subprocess
 import sys
@@ -6,9 +6,8 @@ import sys
 import pytest
 
 from tests.harness.releases import ROOT
-from tests.harness.skips import DEFERRED_ANNOTATIONS
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.version_info < (3, 14), reason=DEFERRED_ANNOTATIONS)]
+pytestmark = pytest.mark.slow
 
 FUTURE = "from __future__ import annotations\n"
 

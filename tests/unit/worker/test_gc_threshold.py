@@ -19,7 +19,7 @@ def restore_thresholds():
 
 
 @pytest.mark.parametrize(
-    ("before", "slots", "during"), [(700, 400, 16_000), (700, 10, 700), (2_000, 10_000, 20_000), (500, 400, 500), (0, 400, 0)]
+    ("before", "slots", "during"), [(2_000, 400, 16_000), (2_000, 10, 2_000), (2_000, 10_000, 20_000), (700, 400, 700), (0, 400, 0)]
 )
 def test_the_threshold_follows_the_slots_and_is_restored(before, slots, during):
     gc.set_threshold(before)
@@ -29,7 +29,7 @@ def test_the_threshold_follows_the_slots_and_is_restored(before, slots, during):
 
 
 def test_a_threshold_that_the_application_sets_meanwhile_is_kept():
-    gc.set_threshold(700)
+    gc.set_threshold(2_000)
     with raised_gc_threshold(400):
         gc.set_threshold(123)
     assert gc.get_threshold()[0] == 123
@@ -45,6 +45,6 @@ async def test_a_worker_raises_the_threshold_while_it_works(monkeypatch):
         seen.append(gc.get_threshold()[0])
 
     monkeypatch.setattr(Runner, "_work", work)
-    gc.set_threshold(700)
+    gc.set_threshold(2_000)
     await app.serve()
-    assert (seen, gc.get_threshold()[0]) == ([16_000], 700)
+    assert (seen, gc.get_threshold()[0]) == ([16_000], 2_000)

@@ -221,7 +221,6 @@ def test_a_running_worker_leaves_the_standard_library_unchanged(server: FakeServ
         assert server.wait_report(server.add("mail"))["result"] == names
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs InterpreterPoolExecutor")
 def test_a_handler_can_use_other_interpreters(server: FakeServer) -> None:
     app = app_of(server)
 

@@ -217,8 +217,7 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
         try:
             return runner.run(main())
         except* (CommandFailed, WheelschedError) as group:
-            failure = _first(group)
-        raise failure from None  # Inside `except*`, Python 3.11.2 would wrap it in another group.
+            raise _first(group) from None
 
 
 def tune_gc() -> None:

@@ -266,7 +266,6 @@ class _Bootstrap:
         identity, found_from_ms = self._identity, self._clock.mono_ms() + listen_first_ms
         if not self._missing:
             self._done.set()
-        refusal: BaseException | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
 
@@ -285,9 +284,7 @@ class _Bootstrap:
                 for task in helpers:
                     task.cancel()
         except* BootstrapRefused as group:
-            refusal = group.exceptions[0]
-        if refusal is not None:
-            raise refusal  # Inside `except*`, Python 3.11.2 would wrap it in another group.
+            raise group.exceptions[0] from None
         if self._identity.is_blank:
             if founding_refusal and not self._is_founded:
                 raise BootstrapRefused(founding_refusal)

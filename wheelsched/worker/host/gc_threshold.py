@@ -14,15 +14,14 @@ from typing import Final
 
 _OBJECTS_PER_ATTEMPT: Final = 40
 _THRESHOLD_MAX: Final = 20_000
-# The interpreter's defaults, before Python 3.13 and since. Any other value is the application's choice.
-_DEFAULT_THRESHOLDS: Final = (700, 2_000)
+_DEFAULT_THRESHOLD: Final = 2_000  # The interpreter's. Any other value is the application's choice.
 
 
 @contextmanager
 def raised_gc_threshold(slots: int) -> Iterator[None]:
     """Raise the collector's first threshold to fit `slots` attempts while the block runs, unless the application has set its own."""
     before, wanted = gc.get_threshold()[0], min(slots * _OBJECTS_PER_ATTEMPT, _THRESHOLD_MAX)
-    if before not in _DEFAULT_THRESHOLDS or wanted <= before:
+    if before != _DEFAULT_THRESHOLD or wanted <= before:
         yield
         return
     gc.set_threshold(wanted)

@@ -38,10 +38,8 @@ _WAITS_FOR_EXIT: Final = frozenset(
 _RUNS_PROGRAM: Final = frozenset({("subprocess", "run"), ("subprocess", "call")})
 # Each cancels the tasks in the named variable when it is cancelled itself, or runs them to their end.
 _RUNS_TASKS: Final = {
-    ("asyncio.tasks", "wait_for"): "fut",
     ("asyncio.base_events", "BaseEventLoop.run_until_complete"): "future",
     ("asyncio.taskgroups", "TaskGroup.__aexit__"): "self",
-    ("asyncio.taskgroups", "TaskGroup._aexit"): "self",
 }
 _RUNS_CALL: Final = (concurrent.futures.thread.__name__, "_WorkItem.run")
 
