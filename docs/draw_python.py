@@ -79,7 +79,7 @@ def mentioned(value: Any) -> Iterator[type]:
     """Yield the SDK classes in the annotations of a function or class, and the bases of a class of options."""
     for part in (value, *(member for _, member in members(value))):
         part = part.fget if isinstance(part, property) else part
-        annotations = [*getattr(part, "__annotations__", {}).values(), *(each.annotation for each in parameters(part))]
+        annotations = [*inspect.get_annotations(part).values(), *(each.annotation for each in parameters(part))]
         for word in re.findall(r"\w+", " ".join(map(text_of, annotations))):
             if inspect.isclass(cls := vars(sys.modules[part.__module__]).get(word)) and is_sdk(cls):
                 yield cls
@@ -113,7 +113,7 @@ def parameters(function: Any) -> list[inspect.Parameter]:
         return []
     found = [each for each in inspect.signature(function).parameters.values() if each.name not in ("self", "earlier")]
     if hasattr(function, "__struct_fields__"):  # msgspec evaluates annotations, and how they then print depends on Python's version
-        written = {key: text for base in function.__mro__[::-1] for key, text in vars(base).get("__annotations__", {}).items()}
+        written = {key: text for base in function.__mro__[::-1] for key, text in inspect.get_annotations(base).items()}
         return [each.replace(annotation=written[each.name]) for each in found]
     return found
 
@@ -159,7 +159,7 @@ def signature(name: str, function: Any) -> str:
         head, tail = f"class {name}(", ")"
     else:
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(inspect.unwrap(function))
-        head, tail = f"{'async ' * is_async}def {name}(", f") -> {text_of(function.__annotations__['return'])}"
+        head, tail = f"{'async ' * is_async}def {name}(", f") -> {text_of(inspect.get_annotations(function)['return'])}"
     line = head + ", ".join(words) + tail
     if len(line) > 110:
         unbroken = ", ".join(word.replace(" ", "\0") for word in words)
