@@ -406,3 +406,7 @@ def test_the_sdk_does_not_import_pydantic():
 def test_a_task_can_be_called_with_a_stand_in_for_the_job():
     fake = namedtuple("FakeJob", "payload")(7)
     assert App().task("mail")(lambda job: job.payload)(fake) == 7
+
+
+def test_the_payload_type_of_a_task_may_be_left_out_at_run_time():
+    assert get_args(Task[int]) == (int, Any)

@@ -158,9 +158,6 @@ class Task(Generic[R, P]):
 
     if not TYPE_CHECKING:
 
-        def __class_getitem__(cls, arguments):
-            return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
-
         def __getattr__(self, name):
             hint = f"; use {_ALTERNATIVES[name]}, or register the function with @app.function" if name in _ALTERNATIVES else ""
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
