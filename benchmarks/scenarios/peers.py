@@ -78,7 +78,7 @@ def all_loads(given: argparse.Namespace) -> list[Load]:
 
 def find_missing() -> Iterator[str]:
     if not has_node():
-        yield "Node.js 20 or later, with npm"
+        yield "Node.js 26 or later, with npm"
     if not all((PACKAGES / name).is_dir() for name in ("bullmq", "graphile-worker")):
         yield "the npm packages of BullMQ and Graphile Worker, which `make peers` installs"
     if not (typescript.SDK / "node_modules").is_dir():

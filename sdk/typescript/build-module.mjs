@@ -2,7 +2,7 @@
 
 import { buildSync } from "esbuild";
 
-const options = { bundle: true, platform: "node", target: "node20" };
+const options = { bundle: true, platform: "node", target: "node26" };
 const [thread] = buildSync({ ...options, entryPoints: ["src/worker/heartbeat-thread-main.ts"], format: "cjs", write: false }).outputFiles;
 const define = { THREAD_PROGRAM: JSON.stringify(thread.text) };
 buildSync({ ...options, entryPoints: ["src/index.ts"], format: "esm", define, outfile: "dist/index.mjs" });

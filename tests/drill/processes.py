@@ -25,7 +25,7 @@ def install_sdks(tree: Path, folder: Path) -> dict[str, str]:
     (folder / "wheelsched").symlink_to(tree / "wheelsched")
     (package / "package.json").symlink_to(tree / "sdk/typescript/package.json")
     sources = sorted((tree / "sdk/typescript/src").rglob("*.ts"))
-    options = ("--format=cjs", "--platform=node", "--target=node20", f"--outdir={package}/dist")
+    options = ("--format=cjs", "--platform=node", "--target=node26", f"--outdir={package}/dist")
     run(SDK / "node_modules/.bin/esbuild", *sources, *options, cwd=folder)
     return {"PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "NODE_PATH": str(package.parent)}
 

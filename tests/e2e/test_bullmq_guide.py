@@ -26,7 +26,7 @@ def test_the_guide_runs_the_same_jobs_as_bullmq(node, tmp_path, monkeypatch):
         names.append(block.text.partition("\n")[0].removeprefix("// "))
         (project / names[-1]).write_text(block.text, encoding="utf-8")
     types = ("--typeRoots", SDK / "node_modules/@types")
-    run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2022", *types, *names, cwd=project)
+    run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2026", *types, *names, cwd=project)
     monkeypatch.setenv("WHEELSCHED_URL", node.url)
     assert run("node", "mail.mjs", cwd=project) == "welcome sent to ada\n"
 

@@ -133,7 +133,7 @@ def test_the_examples_in_the_manual_compile_and_run(project: Path, url: str) -> 
         names.append(block.text.partition("\n")[0].removeprefix("// "))
         (project / names[-1]).write_text(block.text, encoding="utf-8")
     types = ("--typeRoots", SDK / "node_modules/@types")  # The package's declarations must refer to Node's types themselves.
-    run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2022", *types, *names, cwd=project)
+    run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2026", *types, *names, cwd=project)
     with started("worker.mjs", cwd=project) as worker:
         printed = [run("node", name.replace(".mts", ".mjs"), cwd=project) for name in names if name != "worker.mts"]
         worker.terminate()

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 SDK: Final = Path(__file__).resolve().parents[2] / "sdk/typescript"
-NO_NODE: Final = "the TypeScript SDK needs Node.js 20 or later, and npm"
+NO_NODE: Final = "the TypeScript SDK needs Node.js 26 or later, and npm"
 NO_PACKAGES: Final = "the TypeScript SDK's compiler is not installed; run `make test`, or `npm ci` in sdk/typescript"
 
 

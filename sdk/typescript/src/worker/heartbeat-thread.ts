@@ -40,7 +40,7 @@ export async function startHeartbeats(
       if (news.type === "polled" || news.type === "poll-failed") longPolls.onNews(news);
       else tell(news);
     });
-    thread.on("error", (error) => {
+    thread.on("error", (error: Error) => {
       onCrash(error);
       longPolls.onCrash(error);
     });
