@@ -36,23 +36,18 @@ export interface BatchOwner {
 /** One attempt. */
 class Member {
   readonly sinceMs = performance.now();
-  readonly outcome: Promise<unknown>;
+  readonly #ended = Promise.withResolvers<unknown>();
+  readonly outcome = this.#ended.promise;
   isPending = true;
   /** Set while a handler has the job. */
   onStopInCall: ((reason: StopReason) => void) | undefined;
   readonly #leftMs: number;
-  #resolve!: (result: unknown) => void;
-  #reject!: (error: unknown) => void;
 
   constructor(
     readonly attempt: Attempt,
     readonly job: BatchJob,
   ) {
     this.#leftMs = attempt.leftMs;
-    this.outcome = new Promise((resolve, reject) => {
-      this.#resolve = resolve;
-      this.#reject = reject;
-    });
     attempt.onStop = (reason) => (this.onStopInCall ? this.onStopInCall(reason) : this.dismiss());
   }
 
@@ -63,8 +58,8 @@ class Member {
 
   end(outcome: PromiseSettledResult<unknown>): void {
     this.isPending = false;
-    if (outcome.status === "fulfilled") this.#resolve(outcome.value);
-    else this.#reject(outcome.reason);
+    if (outcome.status === "fulfilled") this.#ended.resolve(outcome.value);
+    else this.#ended.reject(outcome.reason);
   }
 
   /** Ends the attempt without running it. It uses no attempt, even if its time has run out. */

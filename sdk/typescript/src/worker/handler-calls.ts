@@ -1,8 +1,8 @@
 /**
  * Calls a worker's handlers in a function with a name of its own, so that a stack shows whether a handler is waiting for the caller.
  *
- * `AsyncLocalStorage` could show that too, but before Node.js 24 it slows down every promise of the process. If the stack does not show
- * it, a handler that waits for its own worker is abandoned after the grace period.
+ * `AsyncLocalStorage` cannot show that, because it also reaches the timers and listeners that a handler does not wait for. If the stack
+ * does not show it, a handler that waits for its own worker is abandoned after the grace period.
  */
 
 import { sharedValue } from "../copies.js";

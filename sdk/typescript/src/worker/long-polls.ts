@@ -61,7 +61,7 @@ export class LongPolls {
 /** The main thread's side. */
 export class LongPollSender {
   readonly #post: (command: PollCommand) => void;
-  #pending: { resolve(news: PollNews): void; reject(error: Error): void } | undefined;
+  #pending: PromiseWithResolvers<PollNews> | undefined;
   #crash: Error | undefined;
 
   constructor(post: (command: PollCommand) => void) {
@@ -72,10 +72,9 @@ export class LongPollSender {
   async poll(body: string, headers: Record<string, string>, timeoutS: number, signal: AbortSignal): Promise<Claimed> {
     if (this.#crash) throw this.#crash;
     signal.addEventListener("abort", () => this.#post({ type: "end-poll" }));
-    const news = await new Promise<PollNews>((resolve, reject) => {
-      this.#pending = { resolve, reject };
-      this.#post({ type: "poll", body, headers, timeoutS });
-    });
+    this.#pending = Promise.withResolvers();
+    this.#post({ type: "poll", body, headers, timeoutS });
+    const news = await this.#pending.promise;
     if (news.type === "polled") return decode<Claimed>(news.json);
     const { status, code, detail, retryAfterS } = news.failure;
     throw errorOf(status, { code, detail }, retryAfterS);

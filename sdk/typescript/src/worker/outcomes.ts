@@ -1,6 +1,6 @@
 /** The errors that a handler can throw, and how its result or error becomes the outcome that is reported to the server. */
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 import { encode } from "../codec.js";
 import { shareErrors } from "../copies.js";
 import { type Codec, sealBytes } from "../envelopes.js";
@@ -169,7 +169,7 @@ export function typeOf(error: Error): string {
 
 /** Also recognises the errors of Node's own modules under Jest, where they do not extend the global `Error`. */
 export function isError(value: unknown): value is Error {
-  return value instanceof Error || types.isNativeError(value);
+  return value instanceof Error || Error.isError(value);
 }
 
 /** Returns an error's message. Node.js leaves that empty for a failed connection to a host with several addresses. */
@@ -204,5 +204,5 @@ export function stackOf(error: unknown, depth = 3): string {
 
 /** Shortens text and replaces lone surrogates, which are not valid UTF-8. */
 function clean(text: string, lengthMax: number): string {
-  return Buffer.from(String(text).slice(0, lengthMax)).toString();
+  return String(text).slice(0, lengthMax).toWellFormed();
 }
