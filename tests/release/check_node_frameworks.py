@@ -38,7 +38,7 @@ SHOP = Path(__file__).with_name("node_frameworks")
 URL = "http://127.0.0.1:3000"
 TARGET = {"type": "http", "url": f"{URL}/paid"}
 PATIENCE_S = 90
-COMPILER_OPTIONS = {"strict": True, "module": "nodenext", "target": "es2023", "outDir": "dist", "skipLibCheck": True, "types": ["node"]}
+COMPILER_OPTIONS = {"strict": True, "module": "nodenext", "target": "es2026", "outDir": "dist", "skipLibCheck": True, "types": ["node"]}
 DECORATORS = {"experimentalDecorators": True, "emitDecoratorMetadata": True}
 
 PAYLOADS = [{"order": 4711}, [1, 2], "paid", 47.11, True, None, {"name": "Zoë 🎉", "text": "a\u2028b\x00"}]
