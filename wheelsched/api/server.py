@@ -172,7 +172,11 @@ class HttpServer:
 
     async def listen_on(self, sock: socket.socket) -> None:
         """Also serve on a Unix socket that is already bound."""
-        self._listeners.append(await self._loop.create_unix_server(lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG))
+        # The cleanup would look up the socket's name, which may lead through a descriptor that now belongs to another file.
+        listener = await self._loop.create_unix_server(
+            lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG, cleanup_socket=False
+        )
+        self._listeners.append(listener)
 
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
