@@ -23,7 +23,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.fan_out_kills import check_fan_out_with_kills
 from tests.harness.pages import ROOT, blocks_of
 from tests.harness.process import MakeNode, NodeProcess
-from tests.harness.typescript import SDK, install_packed, need_node, run
+from tests.harness.typescript import SDK, holding_dist, install_packed, need_node, run
 from tests.integration.sdk.test_codec import recording_proxy
 from tests.integration.sdk.test_tasks import working
 from tests.support.vault import CARD
@@ -106,7 +106,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     need_node()
     folder = tmp_path_factory.mktemp("project")
     install_packed(folder)
-    run(SDK / "node_modules/.bin/tsc", "-p", "test", "--outDir", folder, cwd=SDK)
+    with holding_dist():
+        run(SDK / "node_modules/.bin/tsc", "-p", "test", "--outDir", folder, cwd=SDK)
     return folder
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -33,11 +36,20 @@ def run(*command: str | Path, cwd: Path, timeout_s: float = 240) -> str:
     return done.stdout
 
 
+@contextmanager
+def holding_dist() -> Iterator[None]:
+    """Keep other processes from packing the SDK during the block. Packing rewrites `dist`, so a reader could find a file empty."""
+    with open(SDK / "package.json") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def install_packed(project: Path) -> None:
     """Pack the SDK, and install the tarball in the empty folder `project`."""
     if not (SDK / "node_modules").exists():
         raise RuntimeError(NO_PACKAGES)
-    run("npm", "pack", "--pack-destination", project, cwd=SDK)
+    with holding_dist():
+        run("npm", "pack", "--pack-destination", project, cwd=SDK)
     (tarball,) = project.glob("*.tgz")
     (project / "package.json").write_text('{"private": true}\n')
     run("npm", "install", "--offline", "--no-audit", "--no-fund", tarball, cwd=project)
