@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import runpy
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -120,4 +122,12 @@ def test_tasks_can_be_tested_with_the_sdks_files_alone(files: list[Path], tmp_pa
 
     done = subprocess.run([sys.executable, "-S", "-m", "wheelsched", "dev"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert "`python -m wheelsched.worker MODULE:APP`, or install the full package" in done.stderr
+    assert "`python -m wheelsched.worker MODULE:APP`, or install the full package on Python 3.14" in done.stderr
+
+    # This keeps an editable installation from supplying the node's modules.
+    environment = os.environ | {"PYTHONPATH": sysconfig.get_path("purelib")}
+    (tmp_path / "tasks.py").write_text("from wheelsched.worker import App\napp = App()\n@app.function\ndef work(): pass\n")
+    command = [sys.executable, "-S", "-m", "wheelsched.worker", "tasks:app", "--data-dir", "jobs"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 2
+    assert "run `wheelsched dev` separately, or use the full package in an environment with Python 3.14" in done.stderr
