@@ -24,8 +24,7 @@ from tests.harness.virtual_cluster import Down, Gone, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.sim.call_order.callers import CallerProcess, Message
 from tests.sim.call_order.judge import Call, Run, violations
-from wheelsched.api.handlers import create_jobs, dead_letters
-from wheelsched.api.handlers.bulk import changes
+from wheelsched.api.handlers import bulk, create_jobs, dead_letters
 from wheelsched.cluster.replication import multi_raft
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import WheelschedError
@@ -272,7 +271,7 @@ def run_seed(seed: int, callers: dict[str, CallerProcess], features: Collection[
         patch.object(create_jobs, "FORWARD_BYTES_MAX", (900, 1_000_000)[seed % 2]),
         patch.object(virtual_cluster, "CHECK_CACHE_EVERY", 1_000),
         patch("wheelsched.services.blobs.service.has_local_blobs", return_value=False),  # the harness's settings name no peers
-        patch.object(changes, "_COMMANDS_AT_ONCE", 4),
+        patch.object(getattr(bulk, "changes", bulk), "_COMMANDS_AT_ONCE", 4),  # In earlier releases, `bulk` is one module.
         patch.object(dead_letters, "_SLICE", 4),
         asyncio.Runner(loop_factory=partial(VirtualLoop, turn_us=20)) as runner,
     ):
