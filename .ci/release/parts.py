@@ -73,7 +73,7 @@ def without(*paths: str) -> str:
 def on_pods(name: str, summary: str, files: str) -> Part:
     command = f"{MAKE} pods-test ARGS='{files}'"
     uses = (POD_IMAGES, TYPESCRIPT_BUILD, APT)
-    return Part(name, f"{summary} It needs root and micromamba.", command, inputs=PODS, uses=uses, prepare=RELEASE_EXTRA)
+    return Part(name, f"{summary} It needs root and micromamba.", command, inputs=PODS, tests=files, uses=uses, prepare=RELEASE_EXTRA)
 
 
 PARTS = [

@@ -8,7 +8,7 @@ def test_a_bad_setting_is_rejected_and_repaired(pods):
     pods.install()
     (check_without_hook,) = guide("Check settings without the hook")
     assert "valid for wheelsched-0" in pods.sh(check_without_hook)
-    assert "backups.keep_s" in pods.sh(check_without_hook.replace("-f values.yaml", BAD_SETTING), fails=True)
+    assert "backups.keep_s" in pods.sh(check_without_hook.replace("-f values.yaml", f"-f values.yaml {BAD_SETTING}"), fails=True)
     with under_load(pods):
         assert "backups.keep_s 0 is below 60" in pods.rejection(f"-f values.yaml {BAD_SETTING}")
         pods.upgrade(f"-f values.yaml {BAD_SETTING} --no-hooks")

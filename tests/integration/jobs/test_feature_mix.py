@@ -76,7 +76,9 @@ def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -
 @pytest.mark.slow
 def test_the_model_finds_the_faults_of_format_2(tmp_path) -> None:
     shutil.copytree(ROOT / "tests", tmp_path / "tests")
-    (tmp_path / "wheelsched").symlink_to(release_tree("eba6943a") / "wheelsched")  # the last release that serves format 2
+    release = release_tree("eba6943a")  # the last release that serves format 2
+    (tmp_path / "wheelsched").symlink_to(release / "wheelsched")
+    shutil.copytree(release / "tests/harness", tmp_path / "tests/harness", dirs_exist_ok=True)  # Today's needs newer modules and formats.
     left = {
         "a job gets the whole of its start deadline",
         "a throttle respects the backoff",
