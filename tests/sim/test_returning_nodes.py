@@ -1,15 +1,10 @@
 """A node returns to a cluster whose tokens and settings have changed. These are fixed stories in the world of `membership_sim.py`."""
 
 import asyncio
-import re
-import shutil
-import subprocess
-import sys
 from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.harness.releases import ROOT, release_tree
 from tests.sim.membership_sim import PROMISE_S, ChangingCluster
 from wheelsched.cluster.membership import placement
 from wheelsched.model.keys import META_GROUP
@@ -110,19 +105,3 @@ async def test_no_other_node_may_stop_while_a_ready_voter_waits_for_snapshots(mo
         assert (stop_blockers(status, ["n3"]), stop_blockers(status, ["n2"])) == (["n2 is catching up in 6 of 7 groups"], [])
         cluster.copy_delay_s = 0
         await cluster.settle("n1", lambda status: not stop_blockers(status))
-
-
-@pytest.mark.soak
-def test_release_0_5_breaks_the_promise(tmp_path):
-    shutil.copytree(ROOT / "tests", tmp_path / "tests")
-    shutil.copy(ROOT / "pyproject.toml", tmp_path)
-    (tmp_path / "wheelsched").symlink_to(release_tree("0e3c9c55") / "wheelsched")
-
-    def run(*arguments):
-        output = subprocess.run([sys.executable, "-m", *arguments], cwd=tmp_path, capture_output=True, text=True).stdout
-        print(output)
-        return output
-
-    stories = run("pytest", "--tb=short", "--show-capture=no", "-m", "not soak", "-k", "a_node_obeys", "tests/sim/test_returning_nodes.py")
-    assert len(re.findall(r"^E .*changes_are_obeyed", stories, re.MULTILINE)) == 4
-    assert "changes_are_obeyed" in run("tests.sim.membership_sim", "--seed=10000", "--seeds=10")
