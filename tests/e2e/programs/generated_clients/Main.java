@@ -29,11 +29,11 @@ public class Main {
 
         var claim = new ClaimRequest().waitS(30.0);
         var succeeded = Completion.OutcomeEnum.SUCCEEDED;
-        var claimed = claims.claimsClaimQueue(queue, claim).getJobs().get(0);
+        var claimed = claims.claimsClaimQueue(queue, null, null, claim).getJobs().get(0);
         attempts.attemptsComplete(claimed.getLeaseToken(), new Completion().outcome(succeeded).result(claimed.getPayload()));
 
         jobs.jobsCreate(new JobCreate().queue(queue), null);
-        var plain = claims.claimsClaimQueue(queue, claim).getJobs().get(0);
+        var plain = claims.claimsClaimQueue(queue, null, null, claim).getJobs().get(0);
         attempts.attemptsComplete(plain.getLeaseToken(), new Completion().outcome(succeeded).error(Map.of("type", "ResultRefused")));
 
         var schedule = new ScheduleCreate().name(queue).everyS(3600.0).jobTemplate(new JobTemplate().queue(queue));
