@@ -186,7 +186,7 @@ def test_mutated_requests_leave_nothing_behind(node: NodeProcess, http: Http) ->
     """No 500, no connection that stays, no memory that grows with what was refused."""
     seed = fresh_seed(10**6)
     rng = random.Random(seed)
-    (job,) = (http.create(), http.claim(lease_s=600))[1]
+    (job,) = (http.create(), http.claim(lease_s=3_600))[1]
     token = job["lease_token"]
     seeds = [
         post("/v1/jobs", b'{"queue":"mail","payload":{"a":[1,2,{"b":null}]},"delay_s":1000,"labels":{"k":"v"}}'),
@@ -212,8 +212,9 @@ def test_mutated_requests_leave_nothing_behind(node: NodeProcess, http: Http) ->
             sizes.append(resident_bytes(node.pid))
     assert sizes[1] - sizes[0] < GROWTH_BYTES_MAX, sizes
     wait_until(lambda: open_files(node.pid) <= files + 20)  # the store's own files come and go
-    assert http.get("/readyz")["ready"]
-    assert http.post(f"/v1/attempts/{token}:heartbeat")["cancel_requested"] is False
+    with Http(node.url) as again:  # After a long run, the node has closed the first connection as idle.
+        assert again.get("/readyz")["ready"]
+        assert again.post(f"/v1/attempts/{token}:heartbeat")["cancel_requested"] is False
     print(f"seed {seed}: {FUZZ_ROUNDS} mutated connections, resident {sizes[0] // 1024**2} then {sizes[1] // 1024**2} MiB")
 
 

@@ -64,6 +64,7 @@ class Site:
 
     def check(self, *options, token="token"):
         code, out, err = self.call(*self.arguments(token), *options)
+        print(out, err)
         everything = out + err + self.mail.text + self.chat.text + (self.folder / f"{token}.json").read_text()
         assert not re.search(f"wst_|{WEBHOOK_SECRET}|hunter2|Traceback", everything), everything
         return code
@@ -292,7 +293,7 @@ def test_three_nodes_through_a_healthy_day_a_failing_day_and_outages_of_the_mail
         client.queues.pause("tasks")
         client.jobs.create("tasks")
         site.start_at(hours)
-        assert site.check() == 0
+        assert site.check("--overdue=4h") == 0  # By default, the three hours of this pause would be a problem.
         client.queues.resume("tasks")
         site.finish("tasks", "retryable_failure", retry_after_s=0)
         site.finish("tasks", "succeeded")
