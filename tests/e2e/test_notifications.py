@@ -297,7 +297,7 @@ def test_three_nodes_through_a_healthy_day_a_failing_day_and_outages_of_the_mail
         client.queues.resume("tasks")
         site.finish("tasks", "retryable_failure", retry_after_s=0)
         site.finish("tasks", "succeeded")
-    assert site.check() == 0 and site.mail.messages == site.chat.messages == [], site.mail.text
+        assert site.check() == 0 and site.mail.messages == site.chat.messages == [], site.mail.text
     for hours in range(27, 52, 3):
         for _ in range(3):
             site.fail()

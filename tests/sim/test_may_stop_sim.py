@@ -1,4 +1,4 @@
-"""Runs one seed of `may_stop_sim.py` for each kind of fault, and checks that the last release's rule fails it."""
+"""Runs one seed of `may_stop_sim.py` for each kind of fault."""
 
 import pytest
 
