@@ -258,10 +258,12 @@ def test_a_crontab_brings_its_own_node(machine):
         wait_until(lambda: list(client.jobs.list(queue="shop", status="SUCCEEDED")), timeout_s=PATIENCE_S)
 
 
-def test_the_light_sdk_names_the_command_that_installs_the_server(machine):
+def test_the_light_sdk_names_both_ways_to_get_a_node(machine):
     for file in sdk_files(ROOT):
         (copy := machine.folder / file.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
     libraries = os.pathsep.join(path for path in sys.path if path.endswith("site-packages"))
-    assert "pip install" in machine.run("-S", *WORKER, "--data-dir", "jobs", code=2, PYTHONPATH=libraries)
+    error = machine.run("-S", *WORKER, "--data-dir", "jobs", code=2, PYTHONPATH=libraries)
+    assert "`wheelsched dev`" in error
+    assert "the full package" in error
     assert not machine.data_dir.exists()
