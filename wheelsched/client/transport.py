@@ -56,6 +56,8 @@ from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_
 # If the server asks for a longer wait than this, the client does not retry. The caller finds the wait in the error's `retry_after_s`.
 RETRY_AFTER_S_MAX: Final = 30.0
 RETRIES_DEFAULT: Final = 4
+# A token can be rotated several times during one call, such as a long poll.
+TOKEN_RENEWALS_MAX: Final = 10
 CONNECT_S_MAX: Final = 5.0
 # A try that begins just before its call's deadline still gets this long.
 TRY_S_MIN: Final = 0.05
@@ -285,7 +287,7 @@ class Transport(ABC):
     ) -> Answer:
         """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
-        If the token is rejected and its file now holds a different one, the request is sent once more with that. When all tries fail,
+        If the token is rejected and its file now holds a different one, the request is sent again with that. When all tries fail,
         raise the last one's error, except that `Unavailable` is raised only if no try can have been accepted.
 
         Args:
@@ -306,7 +308,7 @@ class Transport(ABC):
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
         is_long_poll = bool(query) and any(name == "wait_s" and value.strip("0.") for name, value in query)
-        tries, counted_tries, renewed = 0, 0, False
+        tries, counted_tries, renewals = 0, 0, 0
         unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
@@ -326,8 +328,8 @@ class Transport(ABC):
                 status, content = await self._try(address, request)
                 return Answer(status, content, unknown is not None, address.url)
             except WheelschedError as error:
-                if isinstance(error, Unauthenticated) and not renewed and self._access.renew(token):
-                    renewed = True
+                if isinstance(error, Unauthenticated) and renewals < TOKEN_RENEWALS_MAX and self._access.renew(token):
+                    renewals += 1
                     continue
                 if unknown is not None and echo is not None and isinstance(error, echo):
                     return Answer(error.status, b"", after_unknown=True)

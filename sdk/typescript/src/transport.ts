@@ -25,6 +25,8 @@ const LONG_TIMEOUT_FACTOR = 4;
 const TIMEOUT_S_MAX = 86_400;
 // A try that begins just before its call's deadline still gets this long.
 const TRY_MS_MIN = 50;
+// A token can be rotated several times during one call, such as a long poll.
+const TOKEN_RENEWALS_MAX = 10;
 // A node accepts 8 blob uploads at once, from all of its clients together.
 const UPLOADS_MAX = 4;
 const PLACE = /^[0-9a-f]{16}$/;
@@ -202,7 +204,7 @@ export class Transport {
     const leftMs = () => Math.ceil(untilMs - performance.now());
     const nodeCount = this.#access.addresses.length;
     let unknown: OutcomeUnknownError | undefined;
-    let isRenewed = false;
+    let renewals = 0;
     let countedTries = 0;
     for (let tries = 1; ; tries++) {
       if (this.#isClosed) throw new Error("the client is closed");
@@ -216,8 +218,8 @@ export class Transport {
         return Object.assign(await this.#try(address, request), { earlierUnknown: unknown });
       } catch (error) {
         if (signal?.aborted || !(error instanceof WheelschedError)) throw error;
-        if (error instanceof UnauthenticatedError && !isRenewed && this.#access.renew(token)) {
-          isRenewed = true;
+        if (error instanceof UnauthenticatedError && renewals < TOKEN_RENEWALS_MAX && this.#access.renew(token)) {
+          renewals++;
           continue;
         }
         if (unknown && error.code === options.alreadyDone) return { status: 204, headers: {}, body: Buffer.alloc(0), url: address.url };

@@ -189,6 +189,27 @@ test("a token file is read again after a 401, and logging the client shows no to
   assert.doesNotMatch(inspect(new sdk.Client({ token: "wst_secret" }), { depth: 9 }), /wst_secret/);
 });
 
+for (const rotations of [2, 10, 1000]) {
+  test(`a call follows up to ten of ${rotations} rotations of its token`, async (t) => {
+    const folder = mkdtempSync(join(tmpdir(), "wheelsched-"));
+    t.after(() => rmSync(folder, { recursive: true }));
+    const tokenFile = join(folder, "token");
+    let current = 0;
+    const node = await fakeNode(t, () => {
+      if (current === rotations) return { body: {} };
+      writeFileSync(tokenFile, `token${++current}\n`);
+      return problem(401, "unauthenticated");
+    });
+    writeFileSync(tokenFile, "token0\n");
+    const call = clientOf(t, node.url, { tokenFile }).queues.get("q");
+    await (rotations <= 10 ? call : assert.rejects(call, sdk.UnauthenticatedError));
+    assert.deepEqual(
+      node.requests.map(({ headers }) => headers.authorization),
+      Array.from({ length: Math.min(rotations, 10) + 1 }, (_, number) => `Bearer token${number}`),
+    );
+  });
+}
+
 test("closing waits for the creates that are under way", async (t) => {
   const node = await fakeNode(t, accept);
   const client = clientOf(t, node.url);

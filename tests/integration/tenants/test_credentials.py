@@ -7,17 +7,18 @@ import os
 import shutil
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.harness.certificates import Authority
-from tests.harness.commands import Call, ScriptedNode
+from tests.harness.commands import Call, ScriptedNode, problem
 from tests.harness.serving import ServedNode, serving
 from tests.support.fake_server import FakeServer
 from wheelsched.client import AsyncClient, Backoff, Client, Unreachable
-from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
+from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.worker import App, Job
 
 OLD, NEW, THIRD = ("wst_" + letter * 43 for letter in "abc")
@@ -85,7 +86,7 @@ async def test_a_refused_token_is_read_again_and_the_call_repeated_once(server: 
             await asyncio.to_thread(blocking.jobs.create, "mail")
             await client.jobs.create("mail")
             assert len(server.jobs) == 4 and server.count("/v1/jobs") == 6
-            # Refused as well: once is enough. With nothing new in the file there is nothing to try.
+            # The new token is rejected too. With nothing new in the file there is nothing to try.
             put(THIRD)
             server.tokens = set()
             for calls in (2, 1):
@@ -96,6 +97,24 @@ async def test_a_refused_token_is_read_again_and_the_call_repeated_once(server: 
             path.unlink()
             with pytest.raises(Unauthenticated):
                 await client.jobs.create("mail")
+
+
+@pytest.mark.parametrize(("rotations", "requests"), [(2, 3), (10, 11), (1_000, 11)])
+def test_a_call_follows_ten_rotations_of_its_token(put, rotations, requests):
+    tokens = [f"wst_{number:043}" for number in range(rotations + 1)]
+    route = ("POST", "/v1/queues/mail:pause")
+    with closing(ScriptedNode()) as node:
+
+        def rotate_and_reject(_):
+            put(tokens[len(node.asked)])
+            if len(node.asked) == rotations:
+                node.answers[route] = (404, problem("not-found", 404))
+            return problem("unauthenticated", 401)
+
+        node.answers[route] = (401, rotate_and_reject)
+        with Client(node.url, token_file=put(tokens[0])) as client, pytest.raises(NotFound if rotations <= 10 else Unauthenticated):
+            client.queues.pause("mail")
+    assert [headers["Authorization"] for *_, headers in node.asked] == [f"Bearer {token}" for token in tokens[:requests]]
 
 
 @pytest.mark.slow
