@@ -12,7 +12,7 @@ same entry. A rule or an encoder that differs between formats must ask the group
 5   Version 0.5.0, commit 0e3c9c55.
 6   Version 0.6.0, commit 66ac82d8.
 7   Version 0.7.0, commit ce998c4c; version 0.8.0, commit f177655f; and version 0.9.0, commit eba6943a.
-8   Version 0.10.0, which is not released yet.
+8   Version 0.10.0.
 
 A format is opened only when a change needs one, and can change until it is released. See `docs/contributing/formats.md`.
 """
