@@ -1,4 +1,4 @@
-"""Benchmarks of wheelsched. docs/performance.md has the results and the commands that produce them.
+"""Benchmarks of wheelsched. docs/operate/performance.md has the results and the commands that produce them.
 
 run.py      runs everything in `micro/` and writes one results file (`make bench`)
 micro/      short measurements of one layer each, beside a baseline

@@ -14,7 +14,7 @@ _CLUSTER_LEVELS = (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE)
 
 
 def files() -> GeneratedFiles:
-    yield markdown_file("docs/api.md", {"errors": _error_table(), "scopes": _scope_table()})
+    yield markdown_file("docs/reference/http.md", {"errors": _error_table(), "scopes": _scope_table()})
 
 
 def _error_table() -> str:

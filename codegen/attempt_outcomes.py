@@ -20,10 +20,10 @@ def files() -> GeneratedFiles:
     ]
     parts = (
         markdown_table(header, ordinary),
-        "Once an attempt is [acknowledged](../retries.md#work-that-must-not-run-twice), these rows apply instead:",
+        "Once an attempt is [acknowledged](retries.md#work-that-must-not-run-twice), these rows apply instead:",
         markdown_table(header, [row for row in acknowledged if row not in ordinary]),
         "The outcomes have these effects:",
         markdown_table(["outcome", "the job becomes", "uses an attempt"], outcomes),
         "\n".join(f"- {difference['reason']}" for difference in table["differences"]),
     )
-    yield markdown_file("docs/reference/worker.md", {"outcomes": "\n\n".join(parts)})
+    yield markdown_file("docs/start/workers.md", {"outcomes": "\n\n".join(parts)})

@@ -20,11 +20,11 @@ def files() -> GeneratedFiles:
             "The SDKs store a larger payload or result as a blob.",
         ],
         [
-            "A result or checkpoint that a [codec](worker.md#encrypting-payloads) has encoded",
+            "A result or checkpoint that a [codec](../start/workers.md#encrypting-payloads) has encoded",
             f"Twice `limits.payload_bytes`, but at most {_size(limits.PAYLOAD_BYTES_MAX)}.",
         ],
         [
-            "A [blob](../jobs.md#large-payloads)",
+            "A [blob](../guides/jobs.md#large-payloads)",
             f"{_size(limits.BLOB_BYTES_MAX)}, or {_size(limits.REPLICATED_BLOB_BYTES_MAX)} on a cluster without `blobs.url`",
         ],
         ["A request", f"{_size(limits.REQUEST_BYTES_MAX)}, and {_size(limits.HEADER_BYTES_MAX)} of headers"],
@@ -42,13 +42,13 @@ def files() -> GeneratedFiles:
             f"and {_size(limits.LOG_MESSAGE_BYTES_MAX)} for one message. A longer log or message loses its middle.",
         ],
         [
-            "A [batch handler](../batches.md)",
+            "A [batch handler](../guides/batches.md)",
             f"{limits.HANDLER_BATCH_JOBS_MAX:,} jobs, and a wait of {limits.HANDLER_BATCH_WAIT_S_MAX} seconds",
         ],
         ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
         ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
         [
-            "The children that a [restricted token](../api.md#tokens-restricted-to-queues) can cancel at once",
+            "The children that a [restricted token](http.md#tokens-restricted-to-queues) can cancel at once",
             f"{CHILDREN_CHECKED_MAX:,} on each node",
         ],
         ["A tenant's queues", f"{QUEUES_OF_TENANT_MAX:,}"],
@@ -66,7 +66,7 @@ def _retention_table() -> str:
         ["A job with your own idempotency key, and that key", f"At least {_period(limits.KEEP_KEYED_MS)}"],
         ["A job whose idempotency key the SDK generated", f"At least {_period(limits.KEEP_RETRY_KEYED_MS)} from its creation"],
         ["An uploaded blob that no job uses", f"It can be attached to a job for {_period(blobs.NAMED_WITHIN_MS)}."],
-        ["An [event](../events.md) in the feed", f"{_period(Settings().feed.keep_s * 1000)}, or `feed.keep_s`"],
+        ["An [event](../guides/events.md) in the feed", f"{_period(Settings().feed.keep_s * 1000)}, or `feed.keep_s`"],
         ["An entry in the audit log", _period(audit.KEPT_MS)],
     ]
     return markdown_table(["item", "how long it is kept"], rows)

@@ -38,13 +38,13 @@ def other_files() -> GeneratedFiles:
     script += 'export const problemTone = (code) => (WARNINGS.includes(code) ? "warn" : "bad");\n'
     yield ROOT / "wheelsched/api/console/assets/problems.js", script
     header = ["code", "condition", "listed in", "severity", "the check reports it", "alerts"]
-    codes = markdown_table(header, [_row(kind) for kind in PROBLEMS.values()]).replace("](", "](../")
+    codes = markdown_table(header, [_row(kind) for kind in PROBLEMS.values()])
     yield markdown_file("docs/reference/problems.md", {"codes": codes, "clearing": _clearing_table()})
 
 
 def _row(kind: ProblemKind) -> list[str]:
     lists = ", ".join(_LISTS[each] for each in kind.lists) + (f" after {kind.warns_after_s} s" if kind.warns_after_s else "")
-    link = f"[`{kind.code}`]({kind.runbook.removeprefix('docs/')})"
+    link = f"[`{kind.code}`](../{kind.runbook.removeprefix('docs/')})"
     alerts = ", ".join(f"`{alert}`" for alert in kind.alerts)
     return [link, kind.condition, lists, kind.severity or "", _REPORTS[kind.check] + _BUSY[kind.means_busy], alerts]
 

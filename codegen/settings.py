@@ -55,8 +55,8 @@ def python_files() -> GeneratedFiles:
 def other_files() -> GeneratedFiles:
     queue, tenant = _settings(QueuePut), _settings(TenantPut)
     yield ROOT / "wheelsched/api/console/assets/pages/queue_fields.js", _console_fields(queue)
-    yield markdown_file("docs/api.md", {"queue settings": _reference_table(queue), "tenant settings": _reference_table(tenant)})
-    yield markdown_file("docs/upgrading.md", {"formats": _format_table()})
+    yield markdown_file("docs/reference/http.md", {"queue settings": _reference_table(queue), "tenant settings": _reference_table(tenant)})
+    yield markdown_file("docs/operate/upgrading.md", {"formats": _format_table()})
 
 
 def _settings(model: type) -> Settings:

@@ -1,5 +1,5 @@
 # A single node that other machines can reach. Run `wheelsched serve -c production.yaml` in a directory that has the certificate and token
-# files below; docs/deploying.md shows how to create them. reference.yaml lists every setting with its default.
+# files below; docs/operate/deploying.md shows how to create them. reference.yaml lists every setting with its default.
 cluster:
   name: production
 node:

@@ -1,5 +1,5 @@
 # A production cluster on three machines. Use the same file on each: `wheelsched serve -c three-machines.yaml --node n1` (or n2, n3).
-# Run it in a directory that has the certificate and token files below; docs/deploying.md shows how to create them.
+# Run it in a directory that has the certificate and token files below; docs/operate/deploying.md shows how to create them.
 cluster:
   name: production
   nodes:

@@ -34,8 +34,8 @@ HEAD = """\
 
 <!-- This page is generated: edit the SDK's docstrings, and run `make generate`. -->
 
-Every public class and function of the SDK. For examples, see [Jobs](../jobs.md), [Workers](../workers.md),
-[Schedules](../schedules.md) and [Testing](../testing.md).
+Every public class and function of the SDK. For examples, see [Jobs](../guides/jobs.md), [Workers](../start/workers.md),
+[Schedules](../start/schedules.md) and [Testing](../start/testing.md).
 `Seconds` is a number of seconds or a `timedelta`. A timestamp argument is a `datetime` with a time zone, or an
 RFC 3339 string. `**options: SomeOptions` accepts the fields of that class as keyword arguments."""
 

@@ -44,7 +44,7 @@ def _commands(context: click.Context, depth: int = 1) -> Iterator[str]:
 
 def _calls(document: Schema) -> Iterator[str]:
     yield "# HTTP calls"
-    yield "From `/openapi.json`. The rules and the defaults of bodies are in [the contract](../api.md); see also [errors](errors.md)."
+    yield "From `/openapi.json`. The rules and the defaults of bodies are in [the contract](http.md); see also [errors](errors.md)."
     for tag in document["tags"]:
         yield f"## {tag['name'].capitalize()}"
         for path, methods in document["paths"].items():

@@ -1,4 +1,4 @@
-"""OpenTelemetry spans of client, node, worker and executor: see docs/monitoring.md.
+"""OpenTelemetry spans of client, node, worker and executor: see docs/operate/monitoring.md.
 
 OpenTelemetry is optional, and slow to import. So it is used only where it has been imported already: by the application, or `start_export`.
 Its conventions for messaging are still in development, and their names stand in this module alone.

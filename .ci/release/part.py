@@ -21,7 +21,7 @@ OUTPUTS: Final = (f":!{RESULTS}", ":(exclude,glob)*.log", ":(exclude,glob)*.out"
 NEVER_INPUTS: Final = (*OUTPUTS, ":!CHANGELOG.md")
 # The whole tree. A part's own entry counts separately, so editing one entry does not affect the other parts.
 # Only the part `unit` checks the measured figures, so they can be brought up to date without repeating the others.
-WHOLE_TREE: Final = (".", ":!.ci/release/parts.py", ":!docs/performance.md", ":!docs/sizing.md")
+WHOLE_TREE: Final = (".", ":!.ci/release/parts.py", ":!docs/operate/performance.md", ":!docs/operate/sizing.md")
 TEST_MODULE: Final = re.compile(r"tests/(?:.*/)?((?:test|check)_\w+)\.py")
 # These environment variables change what a test does, such as its size or whether it may be skipped.
 SETTINGS: Final = re.compile(

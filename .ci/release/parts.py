@@ -56,7 +56,7 @@ OPERATING = (*STARTING, "wheelsched/node", "wheelsched/cluster", "wheelsched/ser
 WORKER = ("wheelsched/client", "wheelsched/worker", "wheelsched/leasing", "sdk/python")
 LAPTOP = (*STARTING, *WORKER, "wheelsched/store", "wheelsched/executor", "wheelsched/testing", "tests/platforms", "README.md")
 SYSTEMD_GUIDES = tuple(f"docs/{name}.md" for name in ("backups", "crontab", "deploying", "executable", "upgrading"))
-PODS = (*OPERATING, "wheelsched/client", "conf/helm", "conf/container", "docs/kubernetes.md", "tests/pods", ".ci/pods-test")
+PODS = (*OPERATING, "wheelsched/client", "conf/helm", "conf/container", "docs/operate/kubernetes.md", "tests/pods", ".ci/pods-test")
 CELERY_APPLICATIONS = (
     "wheelsched/celery",
     "wheelsched/client",
@@ -261,7 +261,7 @@ PARTS = [
         f"{IN_FULL} {MAKE} binary-test",
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
-        inputs=(*STARTING, "conf/executable", "tests/release/check_executable.py", "docs/executable.md"),
+        inputs=(*STARTING, "conf/executable", "tests/release/check_executable.py", "docs/operate/deploying.md"),
     ),
     Part(
         "image",
@@ -342,7 +342,7 @@ PARTS = [
         uses=(TYPESCRIPT_BUILD,),
         inputs=(
             "sdk/typescript",
-            "docs/node-frameworks.md",
+            "docs/guides/typescript.md",
             "tests/release/node_frameworks",
             "tests/release/check_node_frameworks.py",
             ".ci/node-frameworks",

@@ -1,4 +1,4 @@
-# One node and one worker. It needs the image and the file admin-token; see docs/kubernetes.md#docker-compose.
+# One node and one worker. It needs the image and the file admin-token; see docs/operate/kubernetes.md#docker-compose.
 name: wheelsched
 
 x-common: &common

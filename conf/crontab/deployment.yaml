@@ -1,4 +1,4 @@
-# Runs a crontab on two pods. docs/kubernetes.md creates its ConfigMap and Secret, under "Run a crontab".
+# Runs a crontab on two pods. docs/operate/kubernetes.md creates its ConfigMap and Secret, under "Run a crontab".
 # If the chart has meshEncrypts, use http, and remove both lines with ca.crt.
 apiVersion: apps/v1
 kind: Deployment

@@ -1,6 +1,6 @@
 # Alerting rules for one cluster, scraped as the job "wheelsched". Tested by: promtool test rules alerts_test.yaml
 #
-# Adapt the two links. Prefix "docs/runbooks.md" with the URL of your copy of the documentation. console_url uses the scrape
+# Adapt the two links. Prefix "docs/reference/problems.md" with the URL of your copy of the documentation. console_url uses the scrape
 # address of a live node; replace it if people reach the console over HTTPS or through a proxy.
 groups:
   - name: wheelsched
@@ -12,7 +12,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot be scraped (up is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddown
+          runbook_url: docs/reference/problems.md#wheelscheddown
 
       # A pod that is deleted or cannot be scheduled has no `up` series, so only its peers miss it. Excludes what other alerts cover.
       - alert: WheelschedNodeMissing
@@ -25,7 +25,7 @@ groups:
         annotations:
           summary: 'No node is connected to {{ $labels.peer }} (peer_up is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschednodemissing
+          runbook_url: docs/reference/problems.md#wheelschednodemissing
 
       # Another node reaches the peer, so it is running. A node that is cut off from the leaders has its own alert.
       - alert: WheelschedLinkBroken
@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot connect to {{ $labels.peer }}, although other nodes can (peer_up is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedlinkbroken
+          runbook_url: docs/reference/problems.md#wheelschedlinkbroken
 
       - alert: WheelschedAbsent
         expr: absent(up{job="wheelsched"})
@@ -47,7 +47,7 @@ groups:
         annotations:
           summary: 'Prometheus finds no node to scrape'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedabsent
+          runbook_url: docs/reference/problems.md#wheelschedabsent
 
       # Excludes standby nodes, and the causes that have their own alerts.
       - alert: WheelschedNotReady
@@ -62,7 +62,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is running but not ready (ready is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschednotready
+          runbook_url: docs/reference/problems.md#wheelschednotready
 
       - alert: WheelschedNoLeader
         expr: max(wheelsched_groups_without_leader) > 0
@@ -71,7 +71,7 @@ groups:
         annotations:
           summary: 'A node cannot reach a leader for {{ $value | printf "%.0f" }} groups'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschednoleader
+          runbook_url: docs/reference/problems.md#wheelschednoleader
 
       - alert: WheelschedLate
         expr: histogram_quantile(0.99, sum by (le) (rate(wheelsched_lateness_seconds_bucket{class="precise"}[5m]))) > 1
@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: '1% of precise jobs start more than {{ $value | humanizeDuration }} late'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
-          runbook_url: docs/runbooks.md#wheelschedlate
+          runbook_url: docs/reference/problems.md#wheelschedlate
 
       # The second condition keeps this alert and the next quiet about a handful of jobs.
       - alert: WheelschedTenantLate
@@ -92,7 +92,7 @@ groups:
         annotations:
           summary: '{{ $value | humanizePercentage }} of the precise jobs of {{ $labels.tenant }} start more than a second late'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedtenantlate
+          runbook_url: docs/reference/problems.md#wheelschedtenantlate
 
       # One burst stays in the five-minute window for longer than `for`. So jobs must also be starting late now, or have done so before it.
       - alert: WheelschedCriticalLate
@@ -109,7 +109,7 @@ groups:
         annotations:
           summary: '{{ $value | humanizePercentage }} of critical jobs start more than five seconds late'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
-          runbook_url: docs/runbooks.md#wheelschedcriticallate
+          runbook_url: docs/reference/problems.md#wheelschedcriticallate
 
       - alert: WheelschedDispatchLate
         expr: wheelsched_dispatch_lag_seconds > 1
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is firing timers {{ $value | humanizeDuration }} late'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddispatchlate
+          runbook_url: docs/reference/problems.md#wheelscheddispatchlate
 
       # The second condition covers the first 1,000 queues while the diagnosis is incomplete, as during an upgrade.
       - alert: WheelschedNoWorker
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: 'Jobs in {{ $labels.tenant }}/{{ $labels.queue }} have waited for {{ $value | humanizeDuration }}, and no worker is polling'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschednoworker
+          runbook_url: docs/reference/problems.md#wheelschednoworker
 
       # The threshold is 2.5 times scheduler.canary_interval_s.
       - alert: WheelschedCanary
@@ -143,7 +143,7 @@ groups:
         annotations:
           summary: 'No canary job in group {{ $labels.group }} has succeeded for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedcanary
+          runbook_url: docs/reference/problems.md#wheelschedcanary
 
       - alert: WheelschedDiskFull
         expr: wheelsched_store_writable == 0
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full, and new jobs are rejected (writable is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddiskfull
+          runbook_url: docs/reference/problems.md#wheelscheddiskfull
 
       - alert: WheelschedStoreDamaged
         expr: wheelsched_store_damaged == 1
@@ -159,7 +159,7 @@ groups:
         annotations:
           summary: 'The stored data of {{ $labels.instance }} is damaged (damaged is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedstoredamaged
+          runbook_url: docs/reference/problems.md#wheelschedstoredamaged
 
       # A node is killed at its limit, and a backlog can get there within minutes.
       - alert: WheelschedMemoryHigh
@@ -169,7 +169,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedmemoryhigh
+          runbook_url: docs/reference/problems.md#wheelschedmemoryhigh
 
       - alert: WheelschedQueueGrows
         expr: |
@@ -181,7 +181,7 @@ groups:
         annotations:
           summary: 'The oldest job in {{ $labels.tenant }}/{{ $labels.queue }} has waited for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedqueuegrows
+          runbook_url: docs/reference/problems.md#wheelschedqueuegrows
 
       - alert: WheelschedKeyBlocked
         expr: max by (tenant, queue) (wheelsched_queue_problem_seconds{problem="key-blocked"}) > 600
@@ -189,7 +189,7 @@ groups:
         annotations:
           summary: 'A job key in {{ $labels.tenant }}/{{ $labels.queue }} has been blocked by one job for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedkeyblocked
+          runbook_url: docs/reference/problems.md#wheelschedkeyblocked
 
       - alert: WheelschedJobsUndecodable
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="undecodable"}) > 0
@@ -198,7 +198,7 @@ groups:
         annotations:
           summary: 'Workers lack the codec or the key for jobs in {{ $labels.tenant }}/{{ $labels.queue }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedjobsundecodable
+          runbook_url: docs/reference/problems.md#wheelschedjobsundecodable
 
       - alert: WheelschedPayloadsUnavailable
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="payload-unavailable"}) > 0
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: 'Payloads cannot be downloaded for jobs in {{ $labels.tenant }}/{{ $labels.queue }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedpayloadsunavailable
+          runbook_url: docs/reference/problems.md#wheelschedpayloadsunavailable
 
       - alert: WheelschedJobsDie
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="dying"}) > 10
@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: '{{ $value | printf "%.0f" }} jobs in {{ $labels.tenant }}/{{ $labels.queue }} died within 15 minutes'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters?tenant={{ $labels.tenant }}'
-          runbook_url: docs/runbooks.md#wheelschedjobsdie
+          runbook_url: docs/reference/problems.md#wheelschedjobsdie
 
       - alert: WheelschedLeasesExpire
         expr: sum(rate(wheelsched_lease_expired_total[10m])) / sum(rate(wheelsched_attempts_total[10m])) > 0.05
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: '{{ $value | humanizePercentage }} of attempts end with an expired lease'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/jobs?status=RETRYING'
-          runbook_url: docs/runbooks.md#wheelschedleasesexpire
+          runbook_url: docs/reference/problems.md#wheelschedleasesexpire
 
       - alert: WheelschedDiskFills
         expr: predict_linear(wheelsched_disk_free_bytes[6h], 86400) < 2^31 unless wheelsched_store_writable == 0
@@ -233,7 +233,7 @@ groups:
         annotations:
           summary: 'At this rate {{ $labels.instance }} will have {{ $value | humanize1024 }}B of disk left in a day'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddiskfills
+          runbook_url: docs/reference/problems.md#wheelscheddiskfills
 
       - alert: WheelschedDiskSlow
         expr: histogram_quantile(0.99, rate(wheelsched_fsync_seconds_bucket[5m])) > 0.05
@@ -242,7 +242,7 @@ groups:
         annotations:
           summary: '1% of fsyncs take more than {{ $value | humanizeDuration }} on {{ $labels.instance }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddiskslow
+          runbook_url: docs/reference/problems.md#wheelscheddiskslow
 
       # A node may lead again between its relapses, so this looks at the share of the time.
       - alert: WheelschedNodeDegraded
@@ -252,7 +252,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} was too sick to lead for {{ $value | humanizePercentage }} of the last 10 minutes'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschednodedegraded
+          runbook_url: docs/reference/problems.md#wheelschednodedegraded
 
       - alert: WheelschedClock
         expr: abs(wheelsched_clock_offset_seconds) > 0.2
@@ -261,7 +261,7 @@ groups:
         annotations:
           summary: 'The clocks of {{ $labels.instance }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedclock
+          runbook_url: docs/reference/problems.md#wheelschedclock
 
       - alert: WheelschedDataAhead
         expr: max(wheelsched_data_ahead_seconds) > 0
@@ -270,7 +270,7 @@ groups:
         annotations:
           summary: 'The data is {{ $value | humanizeDuration }} ahead of the clock, so schedules may not be running'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelscheddataahead
+          runbook_url: docs/reference/problems.md#wheelscheddataahead
 
       - alert: WheelschedReplicaBehind
         expr: wheelsched_replica_lag_entries > 100000
@@ -279,7 +279,7 @@ groups:
         annotations:
           summary: 'A follower of {{ $labels.instance }} is {{ $value | printf "%.0f" }} entries behind'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedreplicabehind
+          runbook_url: docs/reference/problems.md#wheelschedreplicabehind
 
       - alert: WheelschedStandbyBehind
         expr: max(wheelsched_standby_lag_seconds) >= 60
@@ -288,7 +288,7 @@ groups:
         annotations:
           summary: 'The standby nodes are {{ $value | humanizeDuration }} behind'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedstandbybehind
+          runbook_url: docs/reference/problems.md#wheelschedstandbybehind
 
       - alert: WheelschedPlacementRisk
         expr: max(wheelsched_groups_at_zone_risk) > 0 or max(wheelsched_groups_at_machine_risk) > 0
@@ -297,7 +297,7 @@ groups:
         annotations:
           summary: '{{ $value | printf "%.0f" }} groups would lose their majority with one zone or machine'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedplacementrisk
+          runbook_url: docs/reference/problems.md#wheelschedplacementrisk
 
       - alert: WheelschedAuditRepairs
         expr: increase(wheelsched_audit_repairs_total[1h]) > 0
@@ -305,7 +305,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} reloaded {{ $value | printf "%.0f" }} jobs that were missing from memory; please report this bug'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedauditrepairs
+          runbook_url: docs/reference/problems.md#wheelschedauditrepairs
 
       - alert: WheelschedArchiveBehind
         expr: wheelsched_archive_lag_seconds > 7200
@@ -313,7 +313,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has not reached its archive for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedarchivebehind
+          runbook_url: docs/reference/problems.md#wheelschedarchivebehind
 
       - alert: WheelschedBackupBehind
         expr: max(wheelsched_backup_lag_seconds > 2 * wheelsched_backup_lag_max_seconds)
@@ -322,7 +322,7 @@ groups:
         annotations:
           summary: 'The continuous backup is {{ $value | humanizeDuration }} behind'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedbackupbehind
+          runbook_url: docs/reference/problems.md#wheelschedbackupbehind
 
       - alert: WheelschedBackupOld
         expr: time() - max(wheelsched_backup_success_timestamp_seconds) > 172800 unless max(wheelsched_backup_lag_max_seconds) > 0
@@ -331,7 +331,7 @@ groups:
         annotations:
           summary: 'The last backup is {{ $value | humanizeDuration }} old'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedbackupold
+          runbook_url: docs/reference/problems.md#wheelschedbackupold
 
       - alert: WheelschedCertificateExpires
         expr: (wheelsched_certificate_end_timestamp_seconds > 0) - time() < 14 * 86400
@@ -340,4 +340,4 @@ groups:
         annotations:
           summary: 'A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedcertificateexpires
+          runbook_url: docs/reference/problems.md#wheelschedcertificateexpires

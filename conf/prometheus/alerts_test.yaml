@@ -430,4 +430,4 @@ tests:
             exp_annotations:
               summary: The oldest job in acme/mail has waited for 11m 40s
               console_url: http://n1:8080/ui/#/queues?tenant=acme
-              runbook_url: docs/runbooks.md#wheelschedqueuegrows
+              runbook_url: docs/reference/problems.md#wheelschedqueuegrows

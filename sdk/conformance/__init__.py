@@ -1,4 +1,4 @@
-"""Tests a worker in any language against the rules in docs/worker-protocol.md.
+"""Tests a worker in any language against the rules in docs/reference/worker-protocol.md.
 
 README.md has the contract for the worker under test. Read `scenarios.py` first: each scenario drives a `Trial`, which is one worker
 process behind its own faulty proxy. Verdicts rest only on what the node, the proxy and the hold server saw.

@@ -1,4 +1,4 @@
-"""The names of the worker protocol's rules, as docs/worker-protocol.md defines them."""
+"""The names of the worker protocol's rules, as docs/reference/worker-protocol.md defines them."""
 
 from __future__ import annotations
 

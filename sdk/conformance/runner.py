@@ -50,7 +50,11 @@ class Report:
     def summary(self) -> str:
         broken = [result.broken.rule for result in self.results if result.broken]
         counts = f"{len(self.results) - len(broken)} passed, {len(broken)} failed"
-        return f"{counts}. Broken rules: {', '.join(dict.fromkeys(broken))}. See docs/worker-protocol.md." if broken else f"{counts}."
+        return (
+            f"{counts}. Broken rules: {', '.join(dict.fromkeys(broken))}. See docs/reference/worker-protocol.md."
+            if broken
+            else f"{counts}."
+        )
 
     def __str__(self) -> str:
         return "\n".join([*map(str, self.results), self.summary])

@@ -55,7 +55,7 @@ def now_s():
 class Case:
     program: tuple
     runs: list = field(default_factory=list)
-    # For each step that has had its effect, whether docs/guarantees.md allows it to run again.
+    # For each step that has had its effect, whether docs/start/guarantees.md allows it to run again.
     may_repeat: dict = field(default_factory=dict)
     problems: list = field(default_factory=list)
 

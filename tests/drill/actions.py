@@ -595,7 +595,7 @@ def change_prices_in_mid_fan_out(scene: Scene) -> bool:
 def upgrade(scene: Scene) -> None:
     """Upgrade from the last release.
 
-    This follows docs/upgrading.md. It comes before the other actions, because they would find that release's own faults.
+    This follows docs/operate/upgrading.md. It comes before the other actions, because they would find that release's own faults.
     """
     deployment = scene.deployment
     for name in scene.rng.sample(deployment.cluster.names, 3):

@@ -161,7 +161,7 @@ def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:
 
 
 def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
-    """Return which of the causes in docs/guarantees.md made a job run again, or None if none did."""
+    """Return which of the causes in docs/start/guarantees.md made a job run again, or None if none did."""
     if evidence.rewinds(after=earlier.started.index, before=later.started.index):
         return REWIND
     for event in evidence.of_kind["backfilled_again"]:
@@ -243,7 +243,7 @@ def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
         is_over_quota = death.queue == "months" and "quota" in death.error.lower()
         # A Celery task's retry is a new job, and Celery gives the task up if a quota rejects that.
         is_over_quota |= death.queue == "celery" and _RETRY_OVER_QUOTA.match(death.error) is not None
-        # docs/guarantees.md warns that a single attempt can be used up by any one failure.
+        # docs/start/guarantees.md warns that a single attempt can be used up by any one failure.
         is_unlucky = death.max_attempts == 1 or (death.timeouts or 0) >= OVERLOAD_TIMEOUTS
         # A summary dies with its invoices, whose own deaths are judged here too.
         is_lost |= death.queue == "summaries" and "children did not succeed" in death.error

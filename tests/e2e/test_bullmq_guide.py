@@ -11,7 +11,7 @@ from tests.harness.typescript import SDK, install_packed, need_node, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
-PAGE = ROOT / "docs/bullmq.md"
+PAGE = ROOT / "docs/switch/bullmq.md"
 PEERS = ROOT / "benchmarks/peers"
 
 

@@ -39,7 +39,7 @@ class Broker:
 
     def differs(self, topic, *, redis, wheelsched):
         """Return the outcome to expect of this broker."""
-        table = (ROOT / "docs/celery.md").read_text().partition("## Differences")[2]
+        table = (ROOT / "docs/switch/celery.md").read_text().partition("## Differences")[2]
         assert topic in re.findall(r"^\| (.+?) \|", table, re.MULTILINE)
         return redis if self.is_redis else wheelsched
 

@@ -31,7 +31,7 @@ from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.worker.options import WorkerOptions, add_arguments
 
 MANIFEST = list(yaml.safe_load_all((ROOT / "conf/kubernetes.yaml").read_text()))
-FIRST_STEPS = (ROOT / "docs/kubernetes.md").read_text().split("```sh\n")[1].partition("```")[0]
+FIRST_STEPS = (ROOT / "docs/operate/kubernetes.md").read_text().split("```sh\n")[1].partition("```")[0]
 VALUES = {
     "one": {"replicas": 1},
     "one with TLS": {"replicas": 1, "tlsSecret": "tls"},

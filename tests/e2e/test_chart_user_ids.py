@@ -14,7 +14,7 @@ from tests.harness.charts import CHART, SCALED, rendered
 from tests.harness.helm_api import serving_helm_api
 from tests.harness.releases import ROOT
 
-GUIDE = (ROOT / "docs/kubernetes.md").read_text()
+GUIDE = (ROOT / "docs/operate/kubernetes.md").read_text()
 EXAMPLE = yaml.safe_load(re.search(r"```yaml\n(podSpec:.*?)```", GUIDE, re.DOTALL)[1])
 IDS = ("runAsUser", "runAsGroup", "fsGroup")
 WITH_NULLS = EXAMPLE | {"omitUserIds": False, "allPods": {"podSpec": {"securityContext": dict.fromkeys(IDS)}}}

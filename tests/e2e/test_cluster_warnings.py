@@ -51,7 +51,7 @@ async def test_a_certificate_with_two_days_left_shows_everywhere_until_it_is_ren
     authority.backdate(name, age=timedelta(days=363), left=timedelta(days=2))
     file, url = str(tmp_path / f"{name}.pem"), cluster.nodes["n1"].url
     expires_at = format_instant(certificate_end_s(file) * 1_000)
-    texts = (f"on {name}, a certificate in {file} expires at {expires_at}", "docs/runbooks.md#wheelschedcertificateexpires")
+    texts = (f"on {name}, a certificate in {file} expires at {expires_at}", "docs/reference/problems.md#wheelschedcertificateexpires")
     with running(cluster):
         wait_for_risks(cluster, [("certificate-expires", name)])
         cluster.wait("the log has the warning", lambda: expires_at in cluster.nodes[name].log())

@@ -1,4 +1,4 @@
-"""Follows docs/crontab.md as a new user would."""
+"""Follows docs/switch/crontab.md as a new user would."""
 
 import asyncio
 import re
@@ -17,7 +17,7 @@ from tests.harness.pages import ROOT, all_blocks_of, reading
 from wheelsched.client import Client
 from wheelsched.testing import open_test_node
 
-GUIDE = ROOT / "docs/crontab.md"
+GUIDE = ROOT / "docs/switch/crontab.md"
 wait = partial(wait_until, timeout_s=60, every_s=0.2)
 
 

@@ -1,4 +1,4 @@
-"""Erasing a tenant as `docs/erase.md` describes, on real processes and disks."""
+"""Erasing a tenant as `docs/operate/erase.md` describes, on real processes and disks."""
 
 import json
 import random

@@ -103,7 +103,9 @@ def test_the_manual_quotes_the_examples_exactly() -> None:
             assert code in (ROOT / "docs" / path).read_text(encoding="utf-8"), f"{page.name} misquotes {path}"
             quoted.append(path.split("/")[1])
     assert set(quoted) == {"django_shop", "fastapi_shop"}
-    assert CREATE_TABLE.format(table=f'"{DEFAULT_TABLE}"', name=DEFAULT_TABLE) in (ROOT / "docs/outbox.md").read_text(encoding="utf-8")
+    assert CREATE_TABLE.format(table=f'"{DEFAULT_TABLE}"', name=DEFAULT_TABLE) in (ROOT / "docs/guides/outbox.md").read_text(
+        encoding="utf-8"
+    )
 
 
 def test_the_fastapi_example_passes_its_tests_and_its_worker_relays_the_outbox(tmp_path: Path, node: NodeProcess) -> None:

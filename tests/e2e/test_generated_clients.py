@@ -1,4 +1,4 @@
-"""Generates clients with the commands of docs/other-languages.md, and runs them unedited. It also runs that page's examples.
+"""Generates clients with the commands of docs/guides/other-languages.md, and runs them unedited. It also runs that page's examples.
 
 The programs in `programs/generated_clients/` take a node's URL and a JSON list of commands. `["lifecycle", QUEUE]` takes two jobs from
 creation to completion, and prints what it has read. `[MODEL, ID, FIELD, JSON]` sends a PATCH on which it has called one setter.
@@ -31,7 +31,7 @@ from wheelsched.client import Client
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(1200), pytest.mark.xdist_group("generated_clients")]
 
 PROGRAMS = Path(__file__).with_name("programs") / "generated_clients"
-BLOCKS = list(all_blocks_of(ROOT / "docs/other-languages.md"))
+BLOCKS = list(all_blocks_of(ROOT / "docs/guides/other-languages.md"))
 # Everything here runs only briefly, so optimising it or collecting its garbage would cost more than it saves.
 QUICK_JVM = ("env", "JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xms512m")
 GO_SETTINGS = (f"GOCACHE={ROOT}/build/go-cache", "GOPROXY=off", "CGO_ENABLED=0", "GOGC=800", "GOMAXPROCS=1")

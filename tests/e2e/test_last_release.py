@@ -34,7 +34,7 @@ def guides_to_run():
 
 @pytest.mark.parametrize("page", guides_to_run())
 def test_its_guide_runs_on_todays_code(page, tmp_path, monkeypatch):
-    """If a guide must break, give its path in backticks, such as `docs/jobs.md`, in the changelog's upgrade step."""
+    """If a guide must break, give its path in backticks, such as `docs/guides/jobs.md`, in the changelog's upgrade step."""
     tree = release_tree(RELEASE)
     effects = runpy.run_path(str(tree / "tests/e2e/page_effects.py"))["EFFECTS"]
     monkeypatch.setattr(pages, "ROOT", tree)  # The reader gets that release's conf/.

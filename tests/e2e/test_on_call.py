@@ -1,4 +1,4 @@
-"""Follows docs/on-call.md from a bad deployment to the last repaired job."""
+"""Follows docs/operate/on-call.md from a bad deployment to the last repaired job."""
 
 import json
 import re
@@ -42,7 +42,9 @@ class Operator:
 
     def __init__(self, call, options):
         self._call, self._options = call, options
-        self._commands = [line for block in all_blocks_of(ROOT / "docs/on-call.md") for line in re.split(r"\n| && ", block.text.strip())]
+        self._commands = [
+            line for block in all_blocks_of(ROOT / "docs/operate/on-call.md") for line in re.split(r"\n| && ", block.text.strip())
+        ]
         self.unused = set(self._commands)
 
     def run(self, pattern, exit_code=0, **placeholders):

@@ -534,7 +534,7 @@ def test_a_child_is_rejected_because_its_parent_would_not_wait_for_it(url: str) 
 
 
 def test_a_row_from_the_manuals_sql_keeps_its_order_among_pythons_rows(url: str, client: Client) -> None:
-    (insert,) = [block.text for block in all_blocks_of(ROOT / "docs/outbox.md") if block.text.startswith("INSERT")]
+    (insert,) = [block.text for block in all_blocks_of(ROOT / "docs/guides/outbox.md") if block.text.startswith("INSERT")]
     keys = ["ada", 'a "quoted" \\ / <&> é \u2028 \N{ROCKET}', None]
     outbox = Outbox(url)
     outbox.create_table()

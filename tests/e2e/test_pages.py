@@ -89,14 +89,14 @@ def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Rea
 
 
 def test_the_sentry_recipe_reports_a_failed_attempt_with_its_tags(reader: Reader) -> None:
-    reader.follow(ROOT / "docs/frameworks.md")
+    reader.follow(ROOT / "docs/guides/frameworks.md")
     Path("run.py").write_text(SENTRY_PROGRAM)
     done = subprocess.run([sys.executable, "run.py"], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["ZeroDivisionError ratios 1"], done.stderr
 
 
 def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
-    reader.follow(ROOT / "docs/security.md")
+    reader.follow(ROOT / "docs/operate/security.md")
     assert '"to": "ada"' in reader.shown and "deleted tenant acme" in reader.shown
     with Client(reader.url, token=Path("admin-token").read_text().strip()) as client:
         scopes = {token.name: set(token.scopes) for token in client.tokens.list()}

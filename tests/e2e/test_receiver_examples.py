@@ -1,6 +1,6 @@
 """Every receiver in the manual and the examples returns 503 if its secret is unusable, and 401 only for an invalid signature.
 
-`.ci/node-frameworks` also runs the function of `docs/node-frameworks.md` inside each framework.
+`.ci/node-frameworks` also runs the function of `docs/guides/typescript.md` inside each framework.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def set_secret(monkeypatch, secret):
 
 
 def python_receiver():
-    (block,) = [block for block in all_blocks_of(ROOT / "docs/callbacks.md") if block.language == "python"]
+    (block,) = [block for block in all_blocks_of(ROOT / "docs/guides/callbacks.md") if block.language == "python"]
     names = {}
     exec(block.text, names)
     return names["receive"]

@@ -49,7 +49,7 @@ def installed(home, machine_count, tree):
         operator.run("cd ~/clone")
         if tree != ROOT:
             operator.adapt = lambda commands: commands.replace("--scope monitor", "--scope read")  # as that release's guide had it
-        operator.follow("docs/deploying.md")
+        operator.follow("docs/operate/deploying.md")
         assert "the backup is intact" in shells[1].shown
         with operator.client("prometheus-token") as scraper:
             assert b"wheelsched_ready" in scraper.request("GET", "/metrics")
@@ -77,7 +77,7 @@ def test_a_restore_brings_back_a_cancelled_job_and_does_not_repeat_a_finished_on
         wait_until(lambda: time.time_ns() // 1_000_000 > at_ms + 1)
         check_that_it_runs(client, finished)
         client.jobs.cancel(cancelled)
-        operator.follow("docs/backups.md", at=format_instant(at_ms))
+        operator.follow("docs/operate/backups.md", at=format_instant(at_ms))
         assert client.jobs.get(finished).status == "CANCELLED"
         check_that_it_runs(client, cancelled)
 
@@ -97,7 +97,7 @@ def test_an_upgrade_from_the_last_release_keeps_the_jobs_and_switches_the_format
         operator.run(f"rm /usr/local/sbin/as-wheelsched; cd '{ROOT}'")
         worker_unit = "/etc/systemd/system/wheelsched-worker@.service"
         operator.run(f"sed -i s/TimeoutStopSec=60/TimeoutStopSec=330/ {worker_unit}")
-        operator.follow("docs/upgrading.md")
+        operator.follow("docs/operate/upgrading.md")
         operator.run(f"cp {worker_unit} ~/worker-unit", [1])
         assert "TimeoutStopSec=330" in (tmp_path / "worker-unit").read_text()
         wait_until(lambda: versions() == ({__version__}, NEWEST_FORMAT), timeout_s=120)

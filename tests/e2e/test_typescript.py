@@ -130,7 +130,7 @@ def started(*arguments: str, cwd: Path, **options: Any) -> Iterator[subprocess.P
 def test_the_examples_in_the_manual_compile_and_run(project: Path, url: str) -> None:
     assert [path.name for path in (project / "node_modules").glob("[!.]*")] == ["wheelsched"]
     names = []
-    for block in blocks_of(ROOT / "docs/typescript.md"):
+    for block in blocks_of(ROOT / "docs/guides/typescript.md"):
         names.append(block.text.partition("\n")[0].removeprefix("// "))
         (project / names[-1]).write_text(block.text, encoding="utf-8")
     types = ("--typeRoots", SDK / "node_modules/@types")  # The package's declarations must refer to Node's types themselves.

@@ -1,4 +1,4 @@
-"""Makes three mistakes on three nodes that back up to a real S3 server, and pastes the commands of docs/undo.md into a shell."""
+"""Makes three mistakes on three nodes that back up to a real S3 server, and pastes the commands of docs/operate/on-call.md into a shell."""
 
 import os
 import re
@@ -32,7 +32,7 @@ class Reader:
 
     def __init__(self, folder, terminal):
         self._folder, self._terminal, self._numbers = folder, terminal, count()
-        self._blocks = [block.text for block in all_blocks_of(ROOT / "docs/undo.md")]
+        self._blocks = [block.text for block in all_blocks_of(ROOT / "docs/operate/on-call.md")]
         self.unused = set(self._blocks)
         self.facts = {"s3://my-bucket/wheelsched": f"s3://{BUCKET}", "8090": str(free_ports(1)[0])}
 

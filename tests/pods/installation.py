@@ -1,4 +1,4 @@
-"""One installation of the chart in a namespace of its own, driven by the commands of docs/kubernetes.md."""
+"""One installation of the chart in a namespace of its own, driven by the commands of docs/operate/kubernetes.md."""
 
 import json
 import os
@@ -36,7 +36,7 @@ def wait_until(condition, timeout_s=400):
 
 def guide(heading):
     """Return the code blocks under a heading of the guide, with the test's image in place of the application's."""
-    section = re.split(r"\n##+ ", (ROOT / "docs/kubernetes.md").read_text().split(f"# {heading}\n")[1])[0]
+    section = re.split(r"\n##+ ", (ROOT / "docs/operate/kubernetes.md").read_text().split(f"# {heading}\n")[1])[0]
     return re.findall(r"```\w+\n(.*?)```", with_test_image(section), re.S)
 
 

@@ -17,11 +17,12 @@ ROOT = Path(__file__).resolve().parents[2]
 WITH_OWN_RUNNER = ("bullmq", "crontab", "typescript")
 # The reference describes the methods of each of these classes under another one.
 SAME_METHODS = {"Client": "AsyncClient", "SyncTestNode": "TestNode", "BlockingFanOut": "FanOut"}
-TYPESCRIPT_PAGES = ("typescript", "bullmq", "node-frameworks")
+TYPESCRIPT_PAGES = ("typescript", "bullmq")
+FOLDERS = ("start", "guides", "switch", "operate", "reference")
 
 
 def user_pages():
-    return [ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])]
+    return [ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *(page for name in FOLDERS for page in ROOT.glob(f"docs/{name}/*.md"))])]
 
 
 def digest_of_examples(page):

@@ -1,4 +1,4 @@
-"""Builds the examples of `docs/node-frameworks.md` for production, and runs them unedited against a real node.
+"""Builds the examples of `docs/guides/typescript.md` for production, and runs them unedited against a real node.
 
 `.ci/node-frameworks` installs the frameworks and the packed SDK in the folder `NODE_FRAMEWORKS`, and each section of the page becomes a
 project inside it. The examples listen on port 3000, which is free in the network namespace of the tests.
@@ -33,7 +33,7 @@ from wheelsched.webhooks import signed
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(900)]
 
-PAGE = ROOT / "docs/node-frameworks.md"
+PAGE = ROOT / "docs/guides/typescript.md"
 SHOP = Path(__file__).with_name("node_frameworks")
 URL = "http://127.0.0.1:3000"
 TARGET = {"type": "http", "url": f"{URL}/paid"}

@@ -40,7 +40,7 @@ VENV_PATTERN = r"python3\.14 -m venv.*\n.*"
 VENV_LINES = re.search(VENV_PATTERN, block_with("deploying.md", "python3.14 -m venv"))[0]
 INSTALLATIONS = {
     "venv": f"ln -s {VENV} $RELEASE",
-    "executable": re.search(r"`(install -D build/bin/.*?)`", (ROOT / "docs/executable.md").read_text())[1],
+    "executable": re.search(r"`(install -D build/bin/.*?)`", (ROOT / "docs/operate/deploying.md").read_text())[1],
 }
 
 
@@ -116,7 +116,7 @@ def open_site(folder, venv_layer, count, installation):
 def operator(request, tmp_path_factory, venv_layer):
     """Yield the operator of a single node with a worker, as the guide leaves them. The program is also in /usr/local/bin."""
     with open_site(tmp_path_factory.mktemp(request.param), venv_layer, 1, request.param) as operator:
-        operator.follow("docs/deploying.md")
+        operator.follow("docs/operate/deploying.md")
         operator.run("ln -s /opt/wheelsched/bin/wheelsched /usr/local/bin")
         yield operator
 
@@ -240,7 +240,7 @@ def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_ne
         client.jobs.run(finished)
         client.jobs.wait(finished, timeout_s=180)
         client.jobs.cancel(cancelled)
-        operator.follow("docs/backups.md", at=at)  # only the new volume has these jobs
+        operator.follow("docs/operate/backups.md", at=at)  # only the new volume has these jobs
         assert client.jobs.get(cancelled).status == "SCHEDULED"
 
 
@@ -258,10 +258,10 @@ def test_the_unit_of_release_0_6_cannot_start_beside_a_failed_share(tmp_path, ve
 
 def test_a_cluster_with_host_names_forms_and_survives_the_upgrade_steps_and_a_power_cut(tmp_path, venv_layer):
     with open_site(tmp_path, venv_layer, 3, "venv") as operator:
-        operator.follow("docs/deploying.md")
+        operator.follow("docs/operate/deploying.md")
         operator.check_that_a_job_runs()
         wait_until(lambda: not operator.risk_codes())
-        operator.follow("docs/upgrading.md")
+        operator.follow("docs/operate/upgrading.md")
         for machine in operator.machines:
             machine.cut_power()
         for machine in operator.machines:

@@ -1,4 +1,4 @@
-"""The HTTP contract as a page, `docs/api.md`, against the calls, fields and errors that a node has."""
+"""The HTTP contract as a page, `docs/reference/http.md`, against the calls, fields and errors that a node has."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from wheelsched.core.errors import BY_CODE
 from wheelsched.model.tenants import scope_name
 from wheelsched.services.tenants.auth import RouteAccessLevel
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/http.md").read_text(encoding="utf-8")
 DOCUMENT: dict[str, Any] = json.loads(openapi.document())
 
 

@@ -64,7 +64,7 @@ def test_pages_and_anchors_that_the_product_names_exist() -> None:
     """Nodes, commands and alerts send their users to these places."""
     patterns = ("wheelsched/**/*.py", "wheelsched/**/*.js", "sdk/typescript/src/**/*.ts", "conf/**/*.*")
     source = "\n".join(path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(pattern))
-    links = set(re.findall(r"(?:docs/|\]\()([\w/-]+)\.md(?:#([\w-]+))?", source))
+    links = set(re.findall(r"(?:docs/|\]\(\.\./)([\w/-]+)\.md(?:#([\w-]+))?", source))
     assert links
     broken = []
     for name, anchor in sorted(links):
@@ -91,7 +91,7 @@ def test_each_guarantee_names_a_test_or_a_rule_of_the_drill() -> None:
     """A row of the table of checks quotes the first words of a guarantee, or of a cause of a second run."""
     section = prose_of(ROOT / "docs/contributing/correctness.md").partition("\n## What checks each guarantee\n")[2].partition("\n## ")[0]
     checks = {row[0]: row[1] for row in table_rows_of(section)}
-    promises = [row[0] for row in table_rows_of(prose_of(ROOT / "docs/guarantees.md").partition("\n### ")[0])]
+    promises = [row[0] for row in table_rows_of(prose_of(ROOT / "docs/start/guarantees.md").partition("\n### ")[0])]
     assert promises
     assert [next((start for start in checks if promise.startswith(start)), promise) for promise in promises] == list(checks)
     assert not [start for start, check in checks.items() if not re.search(r"rule \d|`test_", check)]

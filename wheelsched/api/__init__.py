@@ -1,4 +1,4 @@
-"""The HTTP API: serves the contract in docs/api.md on top of a `Node`.
+"""The HTTP API: serves the contract in docs/reference/http.md on top of a `Node`.
 
 Seconds and RFC 3339 times become integer milliseconds in this package, and nowhere deeper. A client's own JSON values (payload, result,
 error, progress) pass through byte for byte. Errors are returned as problem+json.

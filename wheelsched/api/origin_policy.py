@@ -1,6 +1,6 @@
 """Protects the API from requests that a browser makes on behalf of another site, and implements CORS for allowed origins.
 
-A hostile page has two ways in (docs/api.md, "Cross-site requests"):
+A hostile page has two ways in (docs/reference/http.md, "Cross-site requests"):
 
 - It can send a POST without a preflight (`fetch` with `mode: "no-cors"`). Browsers reveal the calling site in `Sec-Fetch-Site`, or at
   least in `Origin`, and a page cannot change either header.

@@ -1,4 +1,4 @@
-"""A Celery broker. Importing this package registers the `wheelsched://` and `wheelscheds://` transports. See docs/celery.md.
+"""A Celery broker. Importing this package registers the `wheelsched://` and `wheelscheds://` transports. See docs/switch/celery.md.
 
 A task's message is a job (`messages.py`), and a message that a consumer holds is a lease (`leases.py`). Remote control, events and
 broadcast queues use the node's in-memory broadcasts instead. `transport.py` and `channel.py` implement kombu's interface, `routing.py`

@@ -1,4 +1,4 @@
-"""The Python client for the HTTP API: `AsyncClient` for asyncio and `Client` for blocking code. See docs/jobs.md.
+"""The Python client for the HTTP API: `AsyncClient` for asyncio and `Client` for blocking code. See docs/guides/jobs.md.
 
 Methods are grouped by resource, as in `client.jobs.create` and `client.queues.pause`, and a verb always means the same thing. `get` and
 `list` read. `create` fails if the name is taken. `put` creates or replaces. `set` changes only the fields that you pass.

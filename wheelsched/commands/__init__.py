@@ -1,4 +1,4 @@
-"""Runs programs as jobs, for `wheelsched exec` and `wheelsched crontab`. Both are applications on the worker. See docs/crontab.md.
+"""Runs programs as jobs, for `wheelsched exec` and `wheelsched crontab`. Both are applications on the worker. See docs/switch/crontab.md.
 
 Guarantees:
 - The worker's machine decides what runs. Nothing in a job becomes a command, an argument, a user or a variable's name.

@@ -11,5 +11,5 @@ def release_mismatch(node_version: str) -> str:
         return ""
     return (
         f"release {__version__} was installed over a running node of {node_version or 'an earlier release'}; restart the node, and "
-        "give each release its own virtual environment (see docs/upgrading.md)"
+        "give each release its own virtual environment (see docs/operate/upgrading.md)"
     )

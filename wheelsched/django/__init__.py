@@ -1,4 +1,4 @@
-"""wheelsched for Django. Add `"wheelsched.django"` to `INSTALLED_APPS`, and see docs/django.md.
+"""wheelsched for Django. Add `"wheelsched.django"` to `INSTALLED_APPS`, and see docs/guides/django.md.
 
     from wheelsched.django import app
 

@@ -1,4 +1,4 @@
-"""The transactional outbox: create a job if and only if a transaction of your own database commits. See docs/outbox.md.
+"""The transactional outbox: create a job if and only if a transaction of your own database commits. See docs/guides/outbox.md.
 
     outbox = Outbox(engine)                                 # a SQLAlchemy engine, or a psycopg connection string
 

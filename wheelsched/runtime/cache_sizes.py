@@ -1,4 +1,4 @@
-"""Fits a node's four caches to the memory that it may use. `docs/sizing.md` has the result for some limits."""
+"""Fits a node's four caches to the memory that it may use. `docs/operate/sizing.md` has the result for some limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Python worker: it claims jobs, runs your handlers, keeps their leases alive and reports their outcomes. See docs/workers.md.
+"""The Python worker: it claims jobs, runs your handlers, keeps their leases alive and reports their outcomes. See docs/start/workers.md.
 
     app = App("http://127.0.0.1:8080")
 

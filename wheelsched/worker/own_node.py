@@ -63,7 +63,7 @@ def running_own_node(urls: Sequence[str], *, log_level: str | None = None, log_f
     if find_spec("wheelsched.cli") is None:
         raise UsageError(
             "a worker with a data directory runs a node, which wheelsched-sdk lacks; leave out --data-dir and WHEELSCHED_DATA_DIR, and "
-            "run `wheelsched dev` separately, or use the full package in an environment with Python 3.14 (see docs/installing.md)"
+            "run `wheelsched dev` separately, or use the full package in an environment with Python 3.14 (see docs/start/installing.md)"
         )
     _prepare(Path(data_dir))
     # The node's routine messages would bury the worker's.

@@ -1,4 +1,4 @@
-# Number of nodes. To change it later, also run `wheelsched cluster add` or `remove`; see docs/kubernetes.md.
+# Number of nodes. To change it later, also run `wheelsched cluster add` or `remove`; see docs/operate/kubernetes.md.
 replicas: 3
 
 image:
@@ -23,7 +23,7 @@ storage:
   size: 20Gi
   className: "" # empty uses the default class. Choose a fast one, because every write waits for an fsync.
 
-# Continuous backups; see docs/backups.md.
+# Continuous backups; see docs/operate/backups.md.
 backups:
   url: "" # for example s3://my-bucket/wheelsched/backups. Empty disables them.
   lagMaxSeconds: 60
@@ -59,7 +59,7 @@ volumeMounts: []
 # Leave runAsUser, runAsGroup and fsGroup out of every pod, for a platform that assigns them, such as OpenShift.
 omitUserIds: false
 # Any other fields of the nodes' pod spec and container, such as priorityClassName or envFrom. They are merged into the chart's own, and
-# null removes a field; see docs/kubernetes.md. upgradeCheck, check and each worker have the same two maps.
+# null removes a field; see docs/operate/kubernetes.md. upgradeCheck, check and each worker have the same two maps.
 podSpec: {}
 containerSpec: {}
 # These apply to every pod of the chart, before its own two maps.
@@ -89,7 +89,7 @@ networkPolicy:
   clients:
     - podSelector: {}
 
-# A CronJob that sends failed jobs and the cluster's warnings to mail or chat; see docs/notifications.md.
+# A CronJob that sends failed jobs and the cluster's warnings to mail or chat; see docs/operate/notifications.md.
 check:
   enabled: false
   secret: "" # a Secret whose key `token` holds a cluster token with the scope read, and whose key `urls` has one Apprise URL on each line
@@ -114,7 +114,7 @@ podMonitor:
   labels: {}
 prometheusRule:
   enabled: false
-  runbooksUrl: docs/runbooks.md # the URL of your copy of the runbooks
+  runbooksUrl: docs/reference/problems.md # the URL of your copy of the runbooks
   labels: {}
 
 # Worker applications, each run as a Deployment:

@@ -1,4 +1,4 @@
-// Enqueues one job for itself, and verifies its callback. docs/other-languages.md explains how to run it.
+// Enqueues one job for itself, and verifies its callback. docs/guides/other-languages.md explains how to run it.
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.sun.net.httpserver.*;

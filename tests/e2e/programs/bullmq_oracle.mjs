@@ -1,4 +1,4 @@
-// Runs each row of the tables in docs/bullmq.md on BullMQ and on wheelsched, and compares which jobs ran.
+// Runs each row of the tables in docs/switch/bullmq.md on BullMQ and on wheelsched, and compares which jobs ran.
 // The options come from the page's own cells, and `putScheduler` from its code block.
 
 import assert from "node:assert/strict";

@@ -264,7 +264,7 @@ def test_changes_send_what_was_asked(fake: ScriptedNode, call: Call, arguments: 
 
 
 def test_status_and_changes_show_zones_standby_nodes_and_warnings(fake: ScriptedNode, call: Call) -> None:
-    risk = {"code": "zone-risk", "detail": "one zone is too few", "runbook": "docs/cluster.md"}
+    risk = {"code": "zone-risk", "detail": "one zone is too few", "runbook": "docs/operate/cluster.md"}
     document = a_document(n1=("active", 1, 1), s1=("active", 0, 1)) | {"era": 2, "risks": [risk]}
     document["nodes"][0]["zone"] = "eu-1a"
     document["nodes"][1] |= {"standby": True, "reasons": ["standby"]}

@@ -162,7 +162,7 @@ def test_a_program_that_cannot_start_is_a_usage_error(call, tmp_path, content, m
 
 def test_the_importer_points_to_the_guide(call_import, tmp_path):
     (path := tmp_path / "crontab").write_text(TEXT)
-    assert "`wheelsched crontab nightly FILE`; see docs/crontab.md" in call_import("crontab", str(path), "--queue", "nightly")[2]
+    assert "`wheelsched crontab nightly FILE`; see docs/switch/crontab.md" in call_import("crontab", str(path), "--queue", "nightly")[2]
 
 
 def test_an_ordinary_line_gets_no_warning(tmp_path):

@@ -349,7 +349,7 @@ async def test_with_the_guides_urls_a_redirect_to_a_login_page_is_no_delivery(si
         status = b"200 OK" if request.path == "/login" else b"307 Temporary Redirect\r\nLocation: /login"
         return b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % status
 
-    rest = re.search(rf"`{scheme}s://[^/]+(.*?)`", (ROOT / "docs/notifications.md").read_text())[1]
+    rest = re.search(rf"`{scheme}s://[^/]+(.*?)`", (ROOT / "docs/operate/notifications.md").read_text())[1]
     with http_server("127.0.0.1", respond) as proxy:
         site.urls.write_text(proxy.url.replace("http", scheme) + rest)
         assert await site.check("--test") == 6 and "cannot deliver" in site.err

@@ -86,7 +86,7 @@ def test_alerts_and_panels_name_families_and_labels_that_there_are() -> None:
 
 
 def test_each_alert_has_its_runbook_and_its_test() -> None:
-    sections = dict(part.split("\n", 1) for part in (ROOT / "docs/runbooks.md").read_text(encoding="utf-8").split("\n## ")[1:])
+    sections = dict(part.split("\n", 1) for part in (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8").split("\n## ")[1:])
     assert list(sections) == [rule["alert"] for rule in RULES]
     for rule in RULES:
         name = rule["alert"]

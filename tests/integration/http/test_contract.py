@@ -1,4 +1,4 @@
-"""Sentences of the contract, docs/api.md, that a reader outside found untrue of the running server, one test each."""
+"""Sentences of the contract, docs/reference/http.md, that a reader outside found untrue of the running server, one test each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The causes of a second run in docs/guarantees.md, as a client sees them, with the defence that the page gives for each."""
+"""The causes of a second run in docs/start/guarantees.md, as a client sees them, with the defence that the page gives for each."""
 
 from __future__ import annotations
 

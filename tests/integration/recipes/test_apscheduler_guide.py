@@ -22,7 +22,7 @@ from wheelsched.worker import App, current_job
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
 
-GUIDE = ROOT / "docs/apscheduler-rq.md"
+GUIDE = ROOT / "docs/switch/python-queues.md"
 COUNT = 20
 ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Sydney")
 # An ordinary time, and times shortly before the clocks change in New York, Berlin, Sydney, Berlin and New York.
@@ -169,7 +169,7 @@ async def runs_after_an_outage(options, *, of_node=False):
 
 
 async def test_the_table_of_runs_after_the_workers_were_down_is_right():
-    (rows,) = tables_under(ROOT / "docs/schedules.md", "While the workers are down")
+    (rows,) = tables_under(ROOT / "docs/start/schedules.md", "While the workers are down")
     for cell, count, which in rows:
         runs = await runs_after_an_outage(*options_in(cell))
         assert len(runs) == int(count), cell

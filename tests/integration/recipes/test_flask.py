@@ -1,4 +1,4 @@
-"""The Flask recipe of `docs/frameworks.md`, with a real worker and PostgreSQL."""
+"""The Flask recipe of `docs/guides/frameworks.md`, with a real worker and PostgreSQL."""
 
 import asyncio
 import threading

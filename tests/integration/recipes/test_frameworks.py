@@ -1,4 +1,4 @@
-"""The FastAPI example, which `docs/frameworks.md` quotes, keeps its database and its jobs in agreement."""
+"""The FastAPI example, which `docs/guides/frameworks.md` quotes, keeps its database and its jobs in agreement."""
 
 import importlib
 import sys

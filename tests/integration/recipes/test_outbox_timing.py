@@ -1,4 +1,4 @@
-"""What becomes of rows that wait in the outbox of `docs/outbox.md` while no relay runs."""
+"""What becomes of rows that wait in the outbox of `docs/guides/outbox.md` while no relay runs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The stored schedule in `docs/schedules.md`, run as it is printed, keeps its function's options."""
+"""The stored schedule in `docs/start/schedules.md`, run as it is printed, keeps its function's options."""
 
 import sys
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ def guide(node, recipe, monkeypatch):
     """Store the guide's schedule, advance to its first run, and return the guide's app and client."""
     reports = SimpleNamespace(**recipe("schedules", "digest", module="reports"))
     monkeypatch.setitem(sys.modules, "reports", reports)
-    (block,) = (block for block in blocks_of(ROOT / "docs/schedules.md") if 'schedules.put("digest"' in block.text)
+    (block,) = (block for block in blocks_of(ROOT / "docs/start/schedules.md") if 'schedules.put("digest"' in block.text)
     exec(block.text, names := {})
     node.advance(to=names["client"].schedules.get("digest").next_runs[0])
     return reports.app, names["client"]
@@ -41,7 +41,7 @@ def test_a_run_with_one_attempt_does_not_run_again_after_its_worker_is_lost(node
 def test_a_customers_run_has_the_date_in_the_customers_zone(node, recipe, monkeypatch):
     invoices = SimpleNamespace(**recipe("schedules", "invoice", module="invoices"))
     monkeypatch.setitem(sys.modules, "invoices", invoices)
-    (block,) = (block for block in blocks_of(ROOT / "docs/schedules.md") if "schedules.put_many(" in block.text)
+    (block,) = (block for block in blocks_of(ROOT / "docs/start/schedules.md") if "schedules.put_many(" in block.text)
     exec(block.text, {"client": node.client})
     node.advance(to="2027-04-02T00:00:00Z")
     (end,) = node.work_off(invoices.app)

@@ -48,5 +48,5 @@ def test_a_celery_worker_passes_the_scenarios(monkeypatch, names):
 
 
 def test_the_reference_lists_every_exception():
-    section = (ROOT / "docs/reference/celery.md").read_text(encoding="utf-8").split("## Worker protocol")[1].split("\n## ")[0]
+    section = (ROOT / "docs/switch/celery.md").read_text(encoding="utf-8").split("## Worker protocol")[1].split("\n## ")[0]
     assert set(EXCEPTIONS.values()) <= set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", section)) <= set(Rule)

@@ -103,7 +103,7 @@ def test_a_planted_fault_fails_with_its_rule_and_what_was_observed(planted_resul
 
 
 def test_every_rule_is_specified_and_has_a_planted_fault() -> None:
-    specified = re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/worker-protocol.md").read_text(encoding="utf-8"), re.MULTILINE)
+    specified = re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/reference/worker-protocol.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert sorted(specified) == sorted(Rule) == sorted({rule for _, rule, _ in PLANTED.values()})
 
 

@@ -1,4 +1,4 @@
-"""The fencing recipe in `docs/guarantees.md`, run as it is printed with the tokens of real claims."""
+"""The fencing recipe in `docs/start/guarantees.md`, run as it is printed with the tokens of real claims."""
 
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.blocking_allowed
 def write(tmp_path, monkeypatch):
     """The recipe's function, which is called in another thread, as a handler is."""
     monkeypatch.chdir(tmp_path)
-    (block,) = (block for block in blocks_of(ROOT / "docs/guarantees.md") if "fencing_token" in block.text)
+    (block,) = (block for block in blocks_of(ROOT / "docs/start/guarantees.md") if "fencing_token" in block.text)
     exec(block.text, names := {})
     with ThreadPoolExecutor() as threads:
         yield lambda *arguments: threads.submit(names["write"], *arguments).result()

@@ -164,7 +164,7 @@ async def test_an_on_dead_hook_runs_without_the_operate_scope(url):
 
 
 async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_hooks(url):
-    (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/deploying.md").read_text())
+    (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/operate/deploying.md").read_text())
     app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()
 
     @app.task("part", retry={"max_attempts": 2})

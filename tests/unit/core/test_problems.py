@@ -23,7 +23,7 @@ NEW = ProblemKind(
     problems.IF_IT_LASTS,
     problems.NAMED_NODES,
     "It is hot.",
-    "docs/jobs.md",
+    "docs/guides/jobs.md",
     severity="warning",
 )
 
@@ -60,7 +60,7 @@ def decisions_about(code):
 
 def test_an_unknown_code_is_reported_at_once_and_clears_only_when_all_nodes_are_up():
     assert decisions_about(NEW.code) == (False, False)
-    assert problem_kind(NEW.code).runbook == "docs/monitoring.md#cluster-warnings"
+    assert problem_kind(NEW.code).runbook == "docs/operate/monitoring.md#cluster-warnings"
 
 
 @pytest.mark.slow

@@ -245,7 +245,7 @@ def test_a_blocked_loop_fails_the_liveness_probe_and_is_logged_with_its_stack(wo
     (worker.folder / "unblock").touch()
     until(lambda: worker.get("/livez")[0] == 200)
     assert worker.get("/other")[0] == 404
-    documented = (Path(__file__).parents[3] / "docs/reference/worker.md").read_text(encoding="utf-8")
+    documented = (Path(__file__).parents[3] / "docs/start/workers.md").read_text(encoding="utf-8")
     assert not [name for name in metrics if f"`{name}`" not in documented]
     assert worker.stop() == 0
 

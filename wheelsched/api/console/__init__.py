@@ -1,4 +1,4 @@
-"""The web console's static files. The console is an ordinary client of the HTTP API, with no extra privileges (docs/monitoring.md).
+"""The web console's static files. The console is an ordinary client of the HTTP API, with no extra privileges (docs/operate/monitoring.md).
 
 The browser gets the files in `assets/` as they are, with no build step. Read `app.js` first (layout and router), then `api.js` (requests
 and polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes `vendor/`.

@@ -148,7 +148,9 @@ def crontab(session: CommandContext, file: Path, wanted: _ImportOptions, system:
     path = None if str(file) == "-" else str(file.absolute())
     code = _import(session, wanted, lambda settings: read_crontab(read_file(file), settings, system=system, path=path))
     if not session.output.as_json:
-        click.echo(f"to run these commands, use `wheelsched crontab {wanted.queue or DEFAULT_QUEUE} FILE`; see docs/crontab.md", err=True)
+        click.echo(
+            f"to run these commands, use `wheelsched crontab {wanted.queue or DEFAULT_QUEUE} FILE`; see docs/switch/crontab.md", err=True
+        )
     return code
 
 

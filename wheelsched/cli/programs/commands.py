@@ -74,7 +74,7 @@ def exec_program(
     """Run a program for each job in QUEUE.
 
     The program starts without a shell, and gets the job's payload on standard input. Exit code 0 is success, and any other failure is
-    retried. Its output becomes the job's log. See docs/exec.md.
+    retried. Its output becomes the job's log. See docs/switch/crontab.md.
 
     \b
     Example:
@@ -104,7 +104,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
 
     Start this with the same QUEUE and FILE on several machines, and each occurrence runs on one of them. Give each crontab its own queue.
     Edits of FILE apply within seconds, unless it has a bad line. A failed or interrupted command becomes a dead letter, and is not
-    repeated. See docs/crontab.md.
+    repeated. See docs/switch/crontab.md.
 
     \b
     Example:

@@ -48,7 +48,7 @@ class QueuePut(RequestModel, kw_only=True):
     rate_burst: Annotated[int, setting(
         "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
         title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX,
-        default_text="one second's worth", details="The default is at least 1. See [Strict rates](queues.md#strict-rates).",
+        default_text="one second's worth", details="The default is at least 1. See [Strict rates](../guides/queues.md#strict-rates).",
     )] | UnsetType | None = UNSET
     lease_s: Annotated[float, setting(
         "The length of a lease if the claim does not specify one.",
@@ -87,28 +87,28 @@ class QueuePut(RequestModel, kw_only=True):
     count_every_response: Annotated[bool, setting(
         "Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.",
         title="A probe's 502 or 503", choices=("Uses no attempt", "Uses an attempt"), waits=True,
-        details="See [Attempts](reference/callbacks.md#attempts).",
+        details="See [Attempts](../guides/callbacks.md#attempts).",
     )] | UnsetType = UNSET
     connect_when_due: Annotated[bool, setting(
         "Connect to a callback's host only when the job is due, and never ahead of a crowded second.",
         title="HTTPS connections", choices=("May be opened ahead", "Opened only when a job is due"), waits=True,
-        details="See [Connections](reference/callbacks.md#connections).",
+        details="See [Connections](../guides/callbacks.md#connections).",
     )] | UnsetType = UNSET
     fair_keys: Annotated[bool, setting(
         "Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others.",
         title="Jobs of different keys", choices=("Start in order of due time", "Take turns"), waits=True,
-        details="See [Fair turns](job-keys.md#fair-turns).",
+        details="See [Fair turns](../guides/job-keys.md#fair-turns).",
     )] | UnsetType = UNSET
     ordered_keys: Annotated[bool, setting(
         "Run one job of each job key at a time, and let no other overtake it while it waits for a retry.",
         title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), waits=True,
-        details="See [Strict order](job-keys.md#strict-order).",
+        details="See [Strict order](../guides/job-keys.md#strict-order).",
     )] | UnsetType = UNSET
     callback_rewrites: Annotated[list[CallbackRewrite], Meta(max_length=REWRITES_MAX), setting(
         "Rules that send the queue's callbacks to other URLs, including those that are already waiting. "
         "Each has `from`, `to` and optionally `secret_headers`.",
         title="Callback rewrites", default_text="none", waits=True,
-        details="Changing them also needs the `read` scope. See [Rewrites](reference/callbacks.md#rewrites). "
+        details="Changing them also needs the `read` scope. See [Rewrites](../guides/callbacks.md#rewrites). "
         "Responses omit it if it is empty.",
     )] | UnsetType | None = UNSET
     # fmt: on

@@ -173,7 +173,7 @@ class TenantPut(RequestModel, kw_only=True):
     reject_credentials: Annotated[bool, setting(
         "Reject payloads, labels, headers, checkpoints and broadcasts with an obvious credential.",
         title="Reject credentials", default_in_schema=True,
-        details="The response is 400 `credential-in-payload`. See [Security](security.md#keep-credentials-out-of-jobs).",
+        details="The response is 400 `credential-in-payload`. See [Security](../operate/security.md#keep-credentials-out-of-jobs).",
     )] | UnsetType = UNSET
     # fmt: on
 

@@ -12,7 +12,7 @@ cannot express exactly is reported as a problem and never approximated.
 - `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `ImportPlanBuilder.entry` enforces this.
 
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
-although our defaults do. Each reader's docstring says what it sets and why, and `docs/reference/importers.md` tells the user.
+although our defaults do. Each reader's docstring says what it sets and why, and `docs/switch/importing.md` tells the user.
 
 Read `plan.py` first, then `crontab.py`, the simplest reader. `fields/` accounts for every field of each source,
 `cron_fields.py` has what the cron dialects share, and `kubernetes_manifest_reader.py` finds Kubernetes objects. `run_logs.py` and

@@ -94,7 +94,9 @@ def _read_json(collector: ImportPlanBuilder, text: str) -> None:
                     rows.append((f"row {number}", JsonFieldReader.of(row, "")))
             continue
         if not isinstance(document, dict):
-            raise InvalidRequest(f"line {line}: {quoted(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
+            raise InvalidRequest(
+                f"line {line}: {quoted(document)} is not a beat schedule; see docs/switch/importing.md for the supported formats"
+            )
         settings, entries = _simple_form(document)
         settings.check(collector)
         for name, value in entries.items():

@@ -11,7 +11,7 @@ from .configuration import CannotTell, Configuration
 
 # Two nodes can connect in both directions only if their modes are equal or adjacent here.
 TLS_MODES: Final = ("off", "accept", "prefer", "require")
-TLS_REMEDY: Final = "follow docs/kubernetes.md#turn-tls-on-or-off"
+TLS_REMEDY: Final = "follow docs/operate/kubernetes.md#turn-tls-on-or-off"
 
 
 def tls_mode(nodes: Configuration) -> str:
@@ -66,7 +66,7 @@ def check_cluster_secret(new: Configuration, running: Configuration) -> Iterator
     for caller, listener in ((new, running), (running, new)):
         accepted = [_secret(listener, "cluster.secret_file"), _secret(listener, "cluster.extra_secret_file") or None]
         if _secret(caller, "cluster.secret_file") not in accepted:
-            yield "old and new pods would reject each other's cluster-secret; keep it, or follow docs/security.md#rotate-the-cluster-secret"
+            yield "old and new pods would reject each other's cluster-secret; keep it, or follow docs/operate/security.md#rotate-the-cluster-secret"
             return
 
 
@@ -80,7 +80,7 @@ def check_data_location(new: Configuration, running: Configuration) -> Iterator[
     if new.data_location != running.data_location:
         yield (
             f"a node cannot rejoin without its data in {running.data_location}; keep node.data_dir and store.kind, "
-            "or follow docs/kubernetes.md#restore-a-backup-under-helm"
+            "or follow docs/operate/kubernetes.md#restore-a-backup-under-helm"
         )
 
 

@@ -82,7 +82,7 @@ securityContext:
 {{- $replicas := int .Values.replicas }}
 {{- if or (lt $replicas 1) (eq $replicas 2) }}{{ fail "replicas must be 1 or at least 3, because two nodes cannot survive a failure" }}{{ end }}
 {{- if not (or .Values.tlsSecret (eq (toString .Values.meshEncrypts) "true")) }}
-{{- fail "tokens and jobs would travel unencrypted; set tlsSecret (docs/kubernetes.md#install-the-chart), or set meshEncrypts to true if a service mesh or the network encrypts the pods' traffic" }}
+{{- fail "tokens and jobs would travel unencrypted; set tlsSecret (docs/operate/kubernetes.md#install-the-chart), or set meshEncrypts to true if a service mesh or the network encrypts the pods' traffic" }}
 {{- end }}
 cluster:
   name: {{ $name }}

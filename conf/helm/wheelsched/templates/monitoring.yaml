@@ -54,7 +54,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
   {{- with .Values.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-{{- $rules := .Files.Get "alerts.yaml" | replace "docs/runbooks.md" .Values.prometheusRule.runbooksUrl }}
+{{- $rules := .Files.Get "alerts.yaml" | replace "docs/reference/problems.md" .Values.prometheusRule.runbooksUrl }}
 {{- if .Values.ingress.enabled }}
 {{- $rules = regexReplaceAllLiteral "console_url: '.*/ui/" $rules (printf "console_url: 'https://%s/ui/" .Values.ingress.host) }}
 {{- end }}
