@@ -170,7 +170,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: node
-          image: registry.example.org/wheelsched:0.10.0
+          image: registry.example.org/wheelsched:0.11.0
           args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
           env:
             - name: WHEELSCHED_NODE__ID

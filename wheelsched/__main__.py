@@ -8,7 +8,8 @@ if __name__ == "__main__":
     if find_spec("wheelsched.cli") is None:
         print(
             "error: wheelsched-sdk has no command line; run a worker with `python -m wheelsched.worker MODULE:APP`, "
-            "or install the full package on Python 3.14, for example with `uv tool install --python 3.14 CLONE` (see docs/start/installing.md)",
+            "or install the full package on Python 3.14, for example with `uv tool install --python 3.14 CLONE` "
+            "(see docs/start/installing.md)",
             file=sys.stderr,
         )
         sys.exit(2)

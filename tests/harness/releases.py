@@ -27,6 +27,7 @@ FORMAT_OF_RELEASE: Final = {
     "ce998c4c": 7,
     "f177655f": 7,
     "eba6943a": 7,
+    "4f4edf5c": 8,
 }
 RELEASES: Final = tuple(FORMAT_OF_RELEASE)
 # These can run beside today's code in one cluster.

@@ -172,7 +172,8 @@ _ROWS: Final = (
     ProblemKind(
         "data-ahead", OVERVIEW | WARNINGS, AT_ONCE, LEADERS,
         "The stored data is dated more than a minute in the future, because the clock is behind or a rewind needs confirming.",
-        "docs/reference/problems.md#wheelscheddataahead", severity="error", alerts=("WheelschedDataAhead",), hidden_by_missing_node="nowhere",
+        "docs/reference/problems.md#wheelscheddataahead", severity="error", alerts=("WheelschedDataAhead",),
+        hidden_by_missing_node="nowhere",
     ),
     ProblemKind(
         "replica-behind", WARNINGS, IF_IT_LASTS, ALL_NODES,

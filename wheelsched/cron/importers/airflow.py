@@ -1,7 +1,7 @@
 """Import the timetables of Airflow DAGs from the JSON of Airflow 2 or 3 (the REST API, or `airflow dags details -o json`).
 
-A DAG's tasks are code, so each DAG becomes a schedule with a single job; `docs/guides/flows.md` shows how to turn that into a flow. Airflow's
-behaviour is preserved, as `fields/airflow.py` says for each field.
+A DAG's tasks are code, so each DAG becomes a schedule with a single job; `docs/guides/flows.md` shows how to turn that into a flow.
+Airflow's behaviour is preserved, as `fields/airflow.py` says for each field.
 """
 
 from __future__ import annotations

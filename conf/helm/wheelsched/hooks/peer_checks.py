@@ -66,7 +66,10 @@ def check_cluster_secret(new: Configuration, running: Configuration) -> Iterator
     for caller, listener in ((new, running), (running, new)):
         accepted = [_secret(listener, "cluster.secret_file"), _secret(listener, "cluster.extra_secret_file") or None]
         if _secret(caller, "cluster.secret_file") not in accepted:
-            yield "old and new pods would reject each other's cluster-secret; keep it, or follow docs/operate/security.md#rotate-the-cluster-secret"
+            yield (
+                "old and new pods would reject each other's cluster-secret; "
+                "keep it, or follow docs/operate/security.md#rotate-the-cluster-secret"
+            )
             return
 
 
