@@ -35,7 +35,7 @@ def jobs_in(client, queue, **filters):
     return list(client.jobs.iterate(queue=queue, **filters))
 
 
-@effect_of("batches")
+@effect_of("guides/batches")
 def batches(reader, client):
     wait_until(lambda: len(jobs_in(client, "readings", status="SUCCEEDED")) == 2, timeout_s=PATIENCE_S)
     with closing(sqlite3.connect("readings.db", timeout=60)) as db:
@@ -63,12 +63,6 @@ def wait_for_schedule(client, name):
 def rows_of(database, table):
     with closing(sqlite3.connect(database)) as connection:
         return connection.execute(f"SELECT * FROM {table}").fetchall()
-
-
-@effect_of("one-command")
-def check_one_command(reader, _client):
-    with Client(data_dir="jobs") as client:
-        assert results_in(client, "reports") == ["built May"]
 
 
 @effect_of("api")
@@ -122,7 +116,7 @@ def check_cluster(reader, client):
     assert re.search(r"^n1 +active +up ", reader.shown, re.MULTILINE)
 
 
-@effect_of("encryption")
+@effect_of("guides/encryption")
 def check_encryption(reader, client):
     job = sys.modules["vault"].last_digits.delay("4111 1111 1111 1234")
     stored = client.request("GET", f"/v1/jobs/{job.job_id}")
@@ -155,14 +149,7 @@ def check_exec(reader, client):
     assert re.search(r'attempt 1 got {"to": ?"ada"}', reader.shown)
 
 
-@effect_of("fan-out")
-def check_fan_out(reader, client):
-    reports = results_in(client, "report", labels={"task": "album.report"})
-    assert reports == ["holiday: 3 of 3 files, 15 bytes", "trip: 1 of 1 files, 5 bytes"]
-    assert results_in(client, "resize", labels={"task": "album.resize"}) == [5] * 4
-
-
-@effect_of("flows")
+@effect_of("guides/flows")
 def check_flows(reader, client):
     assert [(job.timeout_s, job.retry["max_attempts"]) for job in jobs_in(client, "charge")] == [(7200, 3)] * 2
     (mail,) = jobs_in(client, "mail", labels={"task": "shop.thank"})
@@ -175,13 +162,15 @@ def check_flows(reader, client):
 
     expected = {"rollup": "QUEUED", "rates": "QUEUED", "invoices": "BLOCKED", "mails": "BLOCKED"}
     wait_until(lambda: statuses() == expected, timeout_s=PATIENCE_S)
+    reports = results_in(client, "report", labels={"task": "album.report"})
+    assert reports == ["holiday: 3 of 3 files, 15 bytes", "trip: 1 of 1 files, 5 bytes"]
+    assert results_in(client, "resize", labels={"task": "album.resize"}) == [5] * 4
 
 
-@effect_of("job-keys")
+@effect_of("guides/job-keys")
 def check_job_keys(reader, client):
     assert sorted(job.job_key for job in jobs_in(client, "reminders", status="CANCELLED")) == ["invoice-7", "invoice-7", "invoice-8"]
     assert [job.job_key for job in jobs_in(client, "reindex")] == ["page-7"]
-    assert rows_of("addresses.db", "addresses") == [("ada", "New Street")]
     ledger = client.queues.get("ledger").settings
     assert ledger.ordered_keys and not ledger.fair_keys and ledger.rate_per_key_per_s == 0.5
 
@@ -218,7 +207,7 @@ def check_outbox(reader, client):
     assert results_in(client, "shipping", labels={"task": "store.ship"}) == ["shipped order 7"]
 
 
-@effect_of("changing-functions")
+@effect_of("guides/changing-functions")
 def check_changing_functions(reader, client):
     assert "the schedule invoice-17 cannot run 'shop.invoice' on the queue invoices: the application has no such handler" in reader.shown
     assert result_of(client, client.schedules.run("invoice-17")) == "billed 17"
@@ -235,7 +224,7 @@ def check_apscheduler_guide(reader, client):
     assert stored == dict.fromkeys(["7-stand-up", "bot.bot.tidy"], ("Europe/Berlin", "forbid", 1))
 
 
-@effect_of("schedules")
+@effect_of("start/schedules")
 def check_schedules(reader, client):
     for name, team in {"reports.reports.digest": "everyone", "digest": "sales"}.items():
         wait_for_schedule(client, name)
@@ -248,7 +237,7 @@ def check_schedules(reader, client):
     assert (triggers.count("manual"), triggers.count("backfill")) == (1, 0)  # The backfill was a dry run.
 
 
-@effect_of("tasks")
+@effect_of("start/tasks")
 def check_tasks(reader, client):
     *run, cancelled = jobs = jobs_in(client, "loans", labels={"task": "loans.due_date"})
     assert [result_of(client, job) for job in run] == ["2027-03-29", "2027-03-15"]
@@ -256,16 +245,17 @@ def check_tasks(reader, client):
     assert {client.jobs.get(job.job_id).retry["max_attempts"] for job in jobs} == {3}
 
 
-@effect_of("testing")
+@effect_of("start/testing")
 def check_testing(reader, client):
     assert "3 passed" in reader.shown
     assert jobs_in(client, "mail") == []  # The page's tests have used their own nodes.
 
 
-@effect_of("workers")
-def check_workers(reader, client):
-    result_of(client, sys.modules["shop"].digest.delay())
-    assert results_in(client, "mail", labels={"task": "shop.send"}) == ["sent to ada", "sent to bob"]
+@effect_of("start/workers")
+def check_workers(reader, _client):
+    with Client(data_dir="jobs") as client:
+        result_of(client, sys.modules["shop"].digest.delay())
+        assert results_in(client, "mail", labels={"task": "shop.send"}) == ["sent to ada", "sent to bob", "sent to eve"]
     reports = sys.modules["reports"]
     reports.create_tables()
     with reports.app.running_eagerly():

@@ -30,7 +30,7 @@ class Order:
 
 @pytest.mark.parametrize("fault", ["the refund's response is lost", "the attempt fails after the refund"])
 def test_a_refunded_order_is_not_shipped_by_the_next_attempt(node, recipe, fault):
-    names = recipe("steps", "fulfil")
+    names = recipe("guides/steps", "fulfil")
 
     class RestockedOrder(Order):
         def ship(self, *key):
@@ -57,7 +57,7 @@ def test_a_refunded_order_is_not_shipped_by_the_next_attempt(node, recipe, fault
 
 
 async def test_a_deployment_during_shipping_refunds_nothing(recipe):
-    fulfil, is_shipping = recipe("steps", "fulfil")["fulfil"], threading.Event()
+    fulfil, is_shipping = recipe("guides/steps", "fulfil")["fulfil"], threading.Event()
 
     class SlowOrder(Order):
         def ship(self, *key):

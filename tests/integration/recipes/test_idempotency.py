@@ -25,7 +25,7 @@ def test_a_job_is_credited_once_whatever_makes_it_run_again(node, recipe, option
         node.advance(s=60)
         (job,) = client.claim("credits", lease_s=5)
         with ThreadPoolExecutor() as threads:
-            threads.submit(recipe("guarantees", "credit")["credit"], job.idempotency_key, job.payload).result()
+            threads.submit(recipe("start/guarantees", "credit")["credit"], job.idempotency_key, job.payload).result()
         return job.lease_token
 
     client.queues.set("credits", ordered_keys="job_key" in options, retry={"max_attempts": 10, "max_backoff_s": 10})
@@ -50,7 +50,7 @@ def test_a_job_is_credited_once_whatever_makes_it_run_again(node, recipe, option
 
 
 def test_steps_that_extend_the_key_are_each_credited_once(node, recipe):
-    app, credit = App(), recipe("guarantees", "credit")["credit"]
+    app, credit = App(), recipe("start/guarantees", "credit")["credit"]
 
     @app.task("credits")
     def handle(job):

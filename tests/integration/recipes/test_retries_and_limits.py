@@ -28,7 +28,7 @@ def run_block(guide, text, client):
 
 @pytest.mark.parametrize(("card", "wait_s"), [("busy bank", 60), ("bank holiday", 3600)])
 def test_a_payment_waits_as_long_as_it_asks_and_gets_ten_attempts(node, recipe, card, wait_s):
-    names = recipe("retries", "pay")
+    names = recipe("start/retries", "pay")
     names["pay"].delay(card)
     for _ in range(9):
         assert [end.status for end in node.work_off(names["app"])] == ["RETRYING"]
@@ -39,16 +39,16 @@ def test_a_payment_waits_as_long_as_it_asks_and_gets_ten_attempts(node, recipe, 
 
 
 def test_a_blocked_card_dies_at_once_and_is_redriven(node, recipe, client):
-    names = recipe("retries", "pay")
+    names = recipe("start/retries", "pay")
     job = names["pay"].delay("stolen")
     assert [end.status for end in node.work_off(names["app"])] == ["DEAD"]
-    run_block("retries", "change_many", client)
+    run_block("start/retries", "change_many", client)
     node.advance(s=1)
     assert client.jobs.get(job.job_id).status == "QUEUED"
 
 
 def test_the_hook_reports_a_dead_job(node, recipe, client, capsys):
-    names = recipe("retries", "mark_failed")
+    names = recipe("start/retries", "mark_failed")
 
     @names["app"].function("refunds")
     def refund():
@@ -63,7 +63,7 @@ def test_the_hook_reports_a_dead_job(node, recipe, client, capsys):
 
 @pytest.mark.parametrize(("error", "status", "mails"), [(None, "SUCCEEDED", 0), (OSError, "SUCCEEDED", 1), (SoftTimeout, "RETRYING", 0)])
 def test_a_mail_follows_a_failed_text_but_not_a_stop(node, recipe, error, status, mails):
-    notify, app = recipe("steps", "notify")["notify"], App()
+    notify, app = recipe("guides/steps", "notify")["notify"], App()
     customer = Mock(send_text=Mock(side_effect=error, return_value=None), send_mail=Mock(return_value=None))
     app.task("notices")(lambda job: notify(job, customer)).create_blocking()
     assert [end.status for end in node.work_off(app)] == [status]
@@ -71,7 +71,7 @@ def test_a_mail_follows_a_failed_text_but_not_a_stop(node, recipe, error, status
 
 
 def test_a_retry_skips_the_tables_that_were_exported(node, recipe):
-    names = recipe("steps", "export_all")
+    names = recipe("guides/steps", "export_all")
     names["export"] = export = Mock(side_effect=[5, OSError("the disk is full"), 6])
     names["export_all"].delay(["users", "orders"])
     node.work_off(names["app"])
@@ -81,7 +81,7 @@ def test_a_retry_skips_the_tables_that_were_exported(node, recipe):
 
 
 def test_five_mails_start_each_second_until_twenty_are_running(node, client):
-    run_block("queues", "max_concurrency", client)
+    run_block("guides/queues", "max_concurrency", client)
     for _ in range(25):
         client.jobs.create("mail")
     starts = []
@@ -92,8 +92,8 @@ def test_five_mails_start_each_second_until_twenty_are_running(node, client):
 
 
 def test_a_paused_queue_resumes_by_itself_and_a_strict_rate_allows_no_burst(node, client):
-    run_block("queues", "rate_burst", client)
-    run_block("queues", "queues.pause", client)
+    run_block("guides/queues", "rate_burst", client)
+    run_block("guides/queues", "queues.pause", client)
     for _ in range(2):
         client.jobs.create("partner")
     node.advance(s=119)

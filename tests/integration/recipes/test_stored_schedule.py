@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 @pytest.fixture
 def guide(node, recipe, monkeypatch):
     """Store the guide's schedule, advance to its first run, and return the guide's app and client."""
-    reports = SimpleNamespace(**recipe("schedules", "digest", module="reports"))
+    reports = SimpleNamespace(**recipe("start/schedules", "digest", module="reports"))
     monkeypatch.setitem(sys.modules, "reports", reports)
     (block,) = (block for block in blocks_of(ROOT / "docs/start/schedules.md") if 'schedules.put("digest"' in block.text)
     exec(block.text, names := {})
@@ -39,7 +39,7 @@ def test_a_run_with_one_attempt_does_not_run_again_after_its_worker_is_lost(node
 
 
 def test_a_customers_run_has_the_date_in_the_customers_zone(node, recipe, monkeypatch):
-    invoices = SimpleNamespace(**recipe("schedules", "invoice", module="invoices"))
+    invoices = SimpleNamespace(**recipe("start/schedules", "invoice", module="invoices"))
     monkeypatch.setitem(sys.modules, "invoices", invoices)
     (block,) = (block for block in blocks_of(ROOT / "docs/start/schedules.md") if "schedules.put_many(" in block.text)
     exec(block.text, {"client": node.client})

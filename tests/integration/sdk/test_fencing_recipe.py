@@ -13,11 +13,11 @@ pytestmark = pytest.mark.blocking_allowed
 
 
 @pytest.fixture
-def write(tmp_path, monkeypatch):
-    """The recipe's function, which is called in another thread, as a handler is."""
+def write(request, tmp_path, monkeypatch):
+    """The recipe's function, which is called in another thread, as a handler is. A parameter replaces `job.job_id` in it."""
     monkeypatch.chdir(tmp_path)
     (block,) = (block for block in blocks_of(ROOT / "docs/start/guarantees.md") if "fencing_token" in block.text)
-    exec(block.text, names := {})
+    exec(block.text.replace("job.job_id", getattr(request, "param", "job.job_id")), names := {})
     with ThreadPoolExecutor() as threads:
         yield lambda *arguments: threads.submit(names["write"], *arguments).result()
 
@@ -50,3 +50,17 @@ def test_it_rejects_a_stalled_attempt_once_its_successor_has_written(write):
     assert write(successor, "ada", "second") and write(successor, "ada", "third")
     assert not write(stalled, "ada", "stale")
     assert plan_of("ada") == "third"
+
+
+@pytest.mark.parametrize("write", ["job.job_key"], indirect=True)
+def test_with_the_job_key_it_rejects_a_stalled_job_once_the_next_job_of_its_key_has_written(write):
+    """`docs/guides/job-keys.md` describes this variant."""
+    with SyncTestNode(settings={"cluster": {"group_count": 2}}) as node:
+        node.client.queues.set("plans", ordered_keys=True)
+        for plan in ("old", "new"):
+            node.client.jobs.create("plans", plan, job_key="ada", retry={"max_attempts": 1})
+        (stalled,) = node.client.claim("plans", lease_s=5)
+        node.advance(s=600)
+        (later,) = node.client.claim("plans")
+    assert write(later, "ada", later.payload) and not write(stalled, "ada", stalled.payload)
+    assert plan_of("ada") == "new"
