@@ -20,7 +20,7 @@ def files() -> GeneratedFiles:
             "The SDKs store a larger payload or result as a blob.",
         ],
         [
-            "A result or checkpoint that a [codec](../start/workers.md#encrypting-payloads) has encoded",
+            "A result or checkpoint that a [codec](../guides/encryption.md) has encoded",
             f"Twice `limits.payload_bytes`, but at most {_size(limits.PAYLOAD_BYTES_MAX)}.",
         ],
         [
