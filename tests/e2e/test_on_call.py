@@ -6,6 +6,7 @@ import shlex
 import time
 from contextlib import ExitStack
 from functools import partial
+from itertools import takewhile
 
 import pytest
 from http_calls import wait_until
@@ -42,9 +43,8 @@ class Operator:
 
     def __init__(self, call, options):
         self._call, self._options = call, options
-        self._commands = [
-            line for block in all_blocks_of(ROOT / "docs/operate/on-call.md") for line in re.split(r"\n| && ", block.text.strip())
-        ]
+        blocks = takewhile(lambda block: "test_undo.py" not in block.remark, all_blocks_of(ROOT / "docs/operate/on-call.md"))
+        self._commands = [line for block in blocks for line in re.split(r"\n| && ", block.text.strip())]
         self.unused = set(self._commands)
 
     def run(self, pattern, exit_code=0, **placeholders):

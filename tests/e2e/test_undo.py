@@ -6,7 +6,7 @@ import sysconfig
 from collections import Counter
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
-from itertools import count
+from itertools import count, dropwhile
 
 import pytest
 from http_calls import wait_until
@@ -32,7 +32,8 @@ class Reader:
 
     def __init__(self, folder, terminal):
         self._folder, self._terminal, self._numbers = folder, terminal, count()
-        self._blocks = [block.text for block in all_blocks_of(ROOT / "docs/operate/on-call.md")]
+        blocks = dropwhile(lambda block: "test_undo.py" not in block.remark, all_blocks_of(ROOT / "docs/operate/on-call.md"))
+        self._blocks = [block.text for block in blocks]
         self.unused = set(self._blocks)
         self.facts = {"s3://my-bucket/wheelsched": f"s3://{BUCKET}", "8090": str(free_ports(1)[0])}
 
