@@ -84,9 +84,9 @@ def check_backups(reader, client):
     assert any(path.is_file() for path in Path("backup").rglob("*"))  # The page itself verifies them.
 
 
-@effect_of("callbacks")
+@effect_of("guides/callbacks")
 def check_callbacks(reader, client):
-    paid, form = jobs_in(client, "hooks")
+    paid, form, flow = sorted((job for job in jobs_in(client, "hooks") if job.flow_task is None), key=lambda job: job.created_at)
     assert (paid.target["url"], paid.payload, delay_s_of(paid)) == ("http://127.0.0.1:9000/paid", {"order": 4711}, 600)
     assert form.target["body"] == "order=4711&paid=1"
     assert "https://new.example.com/v2" in str(client.queues.get("hooks").settings.callback_rewrites)
@@ -94,17 +94,17 @@ def check_callbacks(reader, client):
     headers = signed(b"{}", idempotency_key="paid-1", at_s=int(time.time()), secrets=[secret])
     with patch.dict(os.environ, SIGNING_SECRET=secret):
         assert (receive(b"{}", headers), receive(b"[]", headers)) == (204, 401)
+    assert client.jobs.get(flow.job_id).tasks["report"].when == "failed"
+    partners = client.queues.get("partners").settings
+    assert (partners.rate_per_key_per_s, partners.max_concurrency_per_key) == (5, 2)
+    assert [job.job_key for job in jobs_in(client, "partners")] == ["127.0.0.1"]
 
 
-@effect_of("celery")
+@effect_of("switch/celery")
 def check_celery(reader, client):
     (job,) = jobs_in(client, "celery")
     assert (job.labels["task"], job.status) == ("shop.remind", "SCHEDULED")
     assert abs(delay_s_of(job) - 86_400) <= PATIENCE_S
-
-
-@effect_of("celery-port")
-def check_celery_port(reader, client):
     assert wait_for_schedule(client, "mail.shop.digest").time_zone == "Europe/Berlin"
     result_of(client, client.schedules.run("mail.shop.digest"))
     assert set(results_in(client, "mail", labels={"task": "shop.send"})) == {"sent Digest to ada", "sent Digest to bob"}
@@ -133,7 +133,7 @@ def check_erase(reader, client):
     assert list(path.parent.iterdir()) == [path] and gzip.decompress(path.read_bytes()) == kept
 
 
-@effect_of("events")
+@effect_of("guides/events")
 def check_events(reader, client):
     (job,) = jobs_in(client, "letters")
     assert reader.names["event"].subject == job.job_id
@@ -175,7 +175,7 @@ def check_job_keys(reader, client):
     assert ledger.ordered_keys and not ledger.fair_keys and ledger.rate_per_key_per_s == 0.5
 
 
-@effect_of("jobs")
+@effect_of("guides/jobs")
 def check_jobs(reader, client):
     assert sorted((job.payload["to"], job.priority, job.status == "CANCELLED") for job in jobs_in(client, "letters")) == [
         ("ada", "critical", True),
@@ -187,6 +187,9 @@ def check_jobs(reader, client):
     (report,) = jobs_in(client, "report")
     assert (delay_s_of(report), report.timing["window_s"]) == (86_400, 3600)
     assert jobs_in(client, "invoices") == []
+    assert NewJob("sums", Fraction(1, 3)).payload_raw == b'"1/3"'
+    (scan,) = jobs_in(client, "scans")
+    assert client.jobs.payload(scan.job_id) == Path("scan.bin").read_bytes()
 
 
 @effect_of("monitoring")
@@ -201,7 +204,7 @@ def check_notifications(reader, client):
     assert reader.shown.startswith("done with ")  # The check prints nothing while all is well.
 
 
-@effect_of("outbox")
+@effect_of("guides/outbox")
 def check_outbox(reader, client):
     wait_until(lambda: not rows_of("store.sqlite3", "wheelsched_outbox"), timeout_s=PATIENCE_S, every_s=0.2)
     assert results_in(client, "shipping", labels={"task": "store.ship"}) == ["shipped order 7"]
@@ -213,7 +216,7 @@ def check_changing_functions(reader, client):
     assert result_of(client, client.schedules.run("invoice-17")) == "billed 17"
 
 
-@effect_of("apscheduler-rq")
+@effect_of("switch/python-queues")
 def check_apscheduler_guide(reader, client):
     with reader.names["worker_thread"]():
         wait_for_schedule(client, "bot.bot.tidy")
@@ -261,22 +264,6 @@ def check_workers(reader, _client):
     with reports.app.running_eagerly():
         reports.report.delay("March")
     assert rows_of("reports.db", "reports") == [("March",)]
-
-
-@effect_of("reference/callbacks")
-def check_callback_reference(reader, client):
-    (flow,) = [job for job in jobs_in(client, "hooks") if job.flow_task is None]
-    assert client.jobs.get(flow.job_id).tasks["report"].when == "failed"
-    partners = client.queues.get("partners").settings
-    assert (partners.rate_per_key_per_s, partners.max_concurrency_per_key) == (5, 2)
-    assert [job.job_key for job in jobs_in(client, "partners")] == ["127.0.0.1"]
-
-
-@effect_of("reference/clients")
-def check_client_reference(reader, client):
-    assert NewJob("sums", Fraction(1, 3)).payload_raw == b'"1/3"'
-    (job,) = jobs_in(client, "scans")
-    assert client.jobs.payload(job.job_id) == Path("scan.bin").read_bytes()
 
 
 @effect_of("reference/metrics")

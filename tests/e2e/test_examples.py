@@ -95,7 +95,7 @@ def wait_finished(client: Client, queue: str, count: int) -> list[Job]:
 
 def test_the_manual_quotes_the_examples_exactly() -> None:
     quoted = []
-    for page in (ROOT / "docs").glob("*.md"):
+    for page in (ROOT / "docs").rglob("*.md"):
         text = page.read_text(encoding="utf-8")
         quotes = re.findall(r"<!-- not run: quoted from (\S+) -->\n```\w+\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
         assert len(quotes) == text.count("not run: quoted from"), page.name

@@ -32,14 +32,10 @@ BODY = '{"to": "ada", "reference": "invoice-1", "cents": 900}'
 # The status for a correctly signed request, by the receiver's secret.
 STATUSES = dict.fromkeys(BAD_SECRETS.values(), 503) | {"whsec_b3RoZXI=": 401, SECRET: 204}
 
-# For each page, its section, its file, and an expression that calls the receiver and gives the status.
+# For each section of the guide, its file, and an expression that calls the receiver and gives the status.
 TYPESCRIPT_RECEIVERS = {
-    "node-frameworks": ("Shared files", "receive.ts", "await receive(Buffer.from(body), headers, async () => {})"),
-    "typescript": (
-        "Verify a callback",
-        "receiver.mts",
-        "(await receive(new Request(url, { method: 'POST', body, headers }), secret)).status",
-    ),
+    "Shared files": ("receive.ts", "await receive(Buffer.from(body), headers, async () => {})"),
+    "Verify a callback": ("receiver.mts", "(await receive(new Request(url, { method: 'POST', body, headers }), secret)).status"),
 }
 TYPESCRIPT_CALLER = """
 for (const secret of JSON.parse(process.argv[2])) {
@@ -86,11 +82,12 @@ def test_the_billing_examples_receiver_blames_the_right_side(tmp_path, secret, s
         assert status_from(url, "/webhooks/1") == status
 
 
-@pytest.mark.parametrize("page", TYPESCRIPT_RECEIVERS)
-def test_the_typescript_receivers_blame_the_right_side(tmp_path, page):
+@pytest.mark.parametrize("section", TYPESCRIPT_RECEIVERS)
+def test_the_typescript_receivers_blame_the_right_side(tmp_path, section):
     need_node()
-    section, name, call = TYPESCRIPT_RECEIVERS[page]
-    (tmp_path / name).write_text(files_in_section(ROOT / f"docs/{page}.md", section)[name] + TYPESCRIPT_CALLER.replace("STATUS", call))
+    name, call = TYPESCRIPT_RECEIVERS[section]
+    source = files_in_section(ROOT / "docs/guides/typescript.md", section)[name]
+    (tmp_path / name).write_text(source + TYPESCRIPT_CALLER.replace("STATUS", call))
     options = ("--bundle", "--platform=node", "--format=esm", f"--alias:wheelsched={SDK}/src/webhooks.ts", "--outfile=bundle.mjs")
     run(SDK / "node_modules/.bin/esbuild", name, *options, cwd=tmp_path)
     request = {"url": "http://localhost/paid", "body": BODY, "headers": headers_for(BODY)}

@@ -87,7 +87,7 @@ def frozen(send_signal):
 
 def guide_block(comment, url=""):
     """Return the Celery guide's code block that begins with this comment, with `url` as its broker."""
-    text = (ROOT / "docs/switch/celery.md").read_text() + (ROOT / "docs/switch/celery.md").read_text()
+    text = (ROOT / "docs/switch/celery.md").read_text(encoding="utf-8")
     found = re.search(rf"^# {re.escape(comment)}\n.*?(?=^```)", text, re.MULTILINE | re.DOTALL)
     return found[0].replace("wheelsched://localhost:8080", url)
 

@@ -19,7 +19,7 @@ ENDINGS = ("commit", "rollback", "raise", "forget")
 def blog(recipe, monkeypatch):
     with postgres_server() as server:
         monkeypatch.setenv("DATABASE_URL", server.url(server.create_database()).replace("postgresql:", "postgresql+psycopg:"))
-        names = recipe("frameworks", "flask_context", module=__name__)
+        names = recipe("guides/frameworks", "flask_context", module=__name__)
         with names["flask_app"].app_context():
             names["db"].create_all()
             engine = names["db"].engine

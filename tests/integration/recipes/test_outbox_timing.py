@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
 
 @pytest.fixture
 def store(node, recipe):
-    names = recipe("outbox", "ship")
+    names = recipe("guides/outbox", "ship", module="outbox")
     names["outbox"]._now = lambda: node.now  # With a clock of its own, the test node does not relay it.
     yield names
     names["engine"].dispose()

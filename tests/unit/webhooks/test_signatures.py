@@ -133,7 +133,7 @@ print({{name.partition(".")[0] for name in sys.modules}} - {{*sys.stdlib_module_
 
 
 def test_the_receiver_of_the_guide_works(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    page = (Path(wheelsched.__file__).parents[1] / "docs" / "callbacks.md").read_text(encoding="utf-8")
+    page = (Path(wheelsched.__file__).parents[1] / "docs/guides/callbacks.md").read_text(encoding="utf-8")
     names: dict[str, Any] = {}
     exec(page.split("```python\n")[1].split("```")[0], names)
     monkeypatch.setenv("SIGNING_SECRET", NEW)
