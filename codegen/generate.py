@@ -23,7 +23,7 @@ def python_sources() -> GeneratedFiles:
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import api_tables, attempt_outcomes, imported_fields, job_states, limits, problems, settings
+    from codegen import api_tables, attempt_outcomes, imported_fields, job_states, limits, metrics, problems, settings
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
@@ -32,6 +32,7 @@ def derived_files() -> GeneratedFiles:
     yield from imported_fields.files()
     yield from job_states.files()
     yield from limits.files()
+    yield from metrics.files()
     yield from problems.other_files()
     yield ROOT / "conf/reference.yaml", reference_yaml()
     dashboard = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))

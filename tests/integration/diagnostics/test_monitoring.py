@@ -56,7 +56,7 @@ def test_the_dashboard_is_up_to_date() -> None:
 
 
 def test_the_reference_lists_every_metric() -> None:
-    tables = runpy.run_path(str(ROOT / "docs/draw_metrics.py"))["drawn"]()
+    tables = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert set(re.findall(rf"^\| `{PREFIX}(\w+)` ", tables, re.MULTILINE)) == set(FAMILIES)
 
 
@@ -86,12 +86,13 @@ def test_alerts_and_panels_name_families_and_labels_that_there_are() -> None:
 
 
 def test_each_alert_has_its_runbook_and_its_test() -> None:
-    sections = dict(part.split("\n", 1) for part in (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8").split("\n## ")[1:])
+    sections = dict(part.split("\n", 1) for part in (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8").split("\n### ")[1:])
     assert list(sections) == [rule["alert"] for rule in RULES]
     for rule in RULES:
         name = rule["alert"]
-        assert rule["annotations"]["runbook_url"].endswith(f"runbooks.md#{name.lower()}")
-        assert sections[name].count("\n- **") == 5 and sections[name].count("\n") <= 15
+        assert rule["annotations"]["runbook_url"] == f"docs/reference/problems.md#{name.lower()}"
+        assert re.match(r"\n\w", sections[name]) and sections[name].count("\n") <= 15
+        assert re.findall(r"\n- \*\*(\w+):", sections[name]) == ["Diagnosis", "Fix"]
         assert f'alertname="{name}"' in ALERTS.with_name("alerts_test.yaml").read_text(encoding="utf-8")
 
 
