@@ -79,7 +79,7 @@ def check_api(reader, client):
     assert [token.name for token in client.tokens.list()] == ["shop"]
 
 
-@effect_of("backups")
+@effect_of("operate/backups")
 def check_backups(reader, client):
     assert any(path.is_file() for path in Path("backup").rglob("*"))  # The page itself verifies them.
 
@@ -123,7 +123,7 @@ def check_encryption(reader, client):
     assert b"wheelsched.codec" in stored and b"4111 1111" not in stored
 
 
-@effect_of("erase")
+@effect_of("operate/erase")
 def check_erase(reader, client):
     assert "no node kept deleted data" in reader.shown
     kept = b'{"tenant": "bolt", "payload": 1.10}\n'
@@ -192,14 +192,14 @@ def check_jobs(reader, client):
     assert client.jobs.payload(scan.job_id) == Path("scan.bin").read_bytes()
 
 
-@effect_of("monitoring")
+@effect_of("operate/monitoring")
 def check_monitoring(reader, client):
     assert client.queues.get("letters").pause.note == "the relay is moving"  # Resuming all queues has kept this earlier pause.
     assert "the relay is moving" in reader.shown
     assert len(jobs_in(client, "letters")) == 1
 
 
-@effect_of("notifications")
+@effect_of("operate/notifications")
 def check_notifications(reader, client):
     assert reader.shown.startswith("done with ")  # The check prints nothing while all is well.
 
