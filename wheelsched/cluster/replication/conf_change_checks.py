@@ -12,6 +12,7 @@ from typing import Final
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.raft import Configuration, MemberChange, MemberChangeKind
 
+# A learner that lacks more entries is not promoted, because writes would wait for it.
 CAUGHT_UP_ENTRIES: Final = 1_000
 
 
