@@ -111,7 +111,7 @@ def check_celery(reader, client):
     assert [job.timeout_s for job in jobs_in(client, "payments")] == [30]
 
 
-@effect_of("cluster")
+@effect_of("operate/cluster")
 def check_cluster(reader, client):
     assert re.search(r"^n1 +active +up ", reader.shown, re.MULTILINE)
 
@@ -140,13 +140,6 @@ def check_events(reader, client):
     assert reader.names["versions"] == {job.job_id: job.version}
     sinks = {sink.name: {kind.rpartition(".")[2] for kind in sink.types} for sink in client.sinks.list()}
     assert sinks == {"warehouse": {"succeeded", "dead"}, "oncall": {"trouble", "dead", "skipped"}}
-
-
-@effect_of("exec")
-def check_exec(reader, client):
-    (job,) = jobs_in(client, "greetings")
-    result_of(client, job)
-    assert re.search(r'attempt 1 got {"to": ?"ada"}', reader.shown)
 
 
 @effect_of("guides/flows")
@@ -271,6 +264,6 @@ def check_metrics_reference(reader, client):
     assert re.search(r"^wheelsched_ready\S* 1", reader.shown, re.MULTILINE)
 
 
-@effect_of("reference/running-a-node")
-def check_node_reference(reader, client):
+@effect_of("operate/deploying")
+def check_deploying(reader, client):
     assert re.search(r"^wheelsched \d.*^\w+ +data directory ", reader.shown, re.MULTILINE | re.DOTALL)

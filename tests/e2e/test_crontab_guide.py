@@ -45,6 +45,10 @@ def test_the_guide_leads_to_a_failed_command_s_output_in_the_console_and_in_a_ma
     with reading(tmp_path) as reader:
         reader.follow(GUIDE)
         assert "INFO     ls: cannot access" in reader.shown
+        with Client(reader.url) as client:
+            (job,) = client.jobs.list(queue="greetings")
+            assert client.jobs.wait(job, timeout_s=120).status == "SUCCEEDED"
+        assert re.search(r'attempt 1 got {"to": ?"ada"}', reader.shown)
         asyncio.run(look())
         report, test = [block.text for block in all_blocks_of(GUIDE) if "--notify-file" in block.text]
         install, *commands = report.splitlines()
@@ -75,7 +79,8 @@ def test_every_command_works_with_the_guide_s_tokens_and_lines_do_not_get_them(m
             code, _, error = call(*command.split(), *as_operator)
             assert code == 0, f"{command}: {error}"
 
-    unused = set(re.findall(r"wheelsched ((?:schedules|jobs|dead-letters) [^`|\n]+)", GUIDE.read_text()))
+    about_crontabs, _ = GUIDE.read_text().split("## Run a program for each job")
+    unused = set(re.findall(r"wheelsched ((?:schedules|jobs|dead-letters) [^`|\n]+)", about_crontabs))
     (admin := tmp_path / "admin-token").write_text(call("tokens", "new")[1])
     url = make_node(settings={"auth.mode": "token", "auth.admin_token_file": admin}).start()
     call("tenants", "put", "acme", "--url", url, "--token-file", admin)

@@ -37,7 +37,7 @@ def block_with(page, text):
 
 
 VENV_PATTERN = r"python3\.14 -m venv.*\n.*"
-VENV_LINES = re.search(VENV_PATTERN, block_with("deploying.md", "python3.14 -m venv"))[0]
+VENV_LINES = re.search(VENV_PATTERN, block_with("operate/deploying.md", "python3.14 -m venv"))[0]
 INSTALLATIONS = {
     "venv": f"ln -s {VENV} $RELEASE",
     "executable": re.search(r"`(install -D build/bin/.*?)`", (ROOT / "docs/operate/deploying.md").read_text())[1],
@@ -106,7 +106,7 @@ def open_site(folder, venv_layer, count, installation):
                 shutil.copytree(ROOT / "build/bin", home / "clone/build/bin", dirs_exist_ok=True)
                 drop_ins = machine.path("/etc/systemd/system/wheelsched-worker@.service.d")
                 drop_ins.mkdir()
-                (drop_ins / "override.conf").write_text(block_with("executable.md", "[Service]"))
+                (drop_ins / "override.conf").write_text(block_with("operate/deploying.md", "ExecStart=/srv/shop"))
         operator = SystemdOperator(home, shells, machines, installation)
         operator.run("cd ~/clone")
         yield operator
@@ -136,9 +136,10 @@ def test_the_crontabs_unit_runs_a_line_as_its_user_and_a_stop_waits_for_it(opera
     (machine,) = operator.machines
     line = "* * * * * id -un > started; until [ -e go ]; do sleep 0.2; done; touch finished"
     operator.run(f"useradd -m shop; cd ~/wheelsched-secrets; echo '{line}' > shop.cron")
-    operator.run(block_with("crontab.md", "tokens create cron"))
-    operator.run(f"cat > /etc/systemd/system/wheelsched-crontab.service <<'END'\n{block_with('crontab.md', 'bin/wheelsched crontab')}END")
-    operator.run(block_with("crontab.md", "enable --now wheelsched-crontab") + "cd ~/clone")
+    operator.run(block_with("switch/crontab.md", "tokens create cron"))
+    unit = block_with("switch/crontab.md", "bin/wheelsched crontab")
+    operator.run(f"cat > /etc/systemd/system/wheelsched-crontab.service <<'END'\n{unit}END")
+    operator.run(block_with("switch/crontab.md", "enable --now wheelsched-crontab") + "cd ~/clone")
     wait_until(machine.path("/home/shop/started").exists)
     machine.run("systemctl stop --no-block wheelsched-crontab")
     wait_until(lambda: machine.show("wheelsched-crontab", "ActiveState") == "deactivating")
@@ -164,7 +165,7 @@ def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_doe
     (machine,) = operator.machines
     fail_a_job(operator, "invoices")
     with mail_server("192.0.2.2") as mail:
-        operator.run(block_with("deploying.md", "wheelsched-check.timer").replace("localhost", mail.address))
+        operator.run(block_with("operate/deploying.md", "wheelsched-check.timer").replace("localhost", mail.address))
         assert "test message" in mail.text
         wait_until(lambda: "acme/invoices failed" in mail.text and "out of paper" in mail.text)
         assert outcome("true") == ("inactive", "1")
@@ -197,9 +198,9 @@ def test_the_heartbeat_follows_bad_news_but_stops_if_the_check_cannot_run_or_del
     with mail_server("192.0.2.2") as mail, http_server("192.0.2.2", lambda _: b"HTTP/1.1 204 No Content\r\n\r\n") as monitor:
         machine.run("! id wheelsched-check || userdel wheelsched-check; rm -rf /var/{lib,cache}/wheelsched-check")  # of the last test
         operator.run(
-            block_with("deploying.md", "wheelsched-check.timer").replace("localhost", mail.address).replace("check --cl", "beat --cl")
+            block_with("operate/deploying.md", "wheelsched-check.timer").replace("localhost", mail.address).replace("check --cl", "beat --cl")
         )
-        operator.run(block_with("deploying.md", "ExecStartPost").replace("PING_URL", f"{monitor.url}/secret-id"))
+        operator.run(block_with("operate/deploying.md", "ExecStartPost").replace("PING_URL", f"{monitor.url}/secret-id"))
         machine.run("systemctl disable --now wheelsched-check.timer; systemctl stop wheelsched-check")
         machine.run("sed -i '/CHECK_ARGS/s/$/ --confirm 1s/' /etc/wheelsched/check.env")
         assert pings_of_a_check() == 1 and monitor.received[-1].path == "/secret-id"
@@ -250,7 +251,7 @@ def test_the_unit_of_release_0_6_cannot_start_beside_a_failed_share(tmp_path, ve
         unit = subprocess.check_output(["git", "show", "66ac82d8:conf/systemd/wheelsched.service"], cwd=ROOT)
         (tmp_path / "home/clone/conf/systemd/wheelsched.service").write_bytes(unit)
         for text in ("NODE=n1", "python3.14 -m venv", "openssl req", "config check"):
-            operator.run(block_with("deploying.md", text))
+            operator.run(block_with("operate/deploying.md", text))
         (machine,) = operator.machines
         machine.run("systemctl is-active wheelsched; systemctl kill -s KILL share; sleep 2; ! systemctl restart wheelsched")
         wait_until(lambda: "226/NAMESPACE" in machine.journal("wheelsched"))
@@ -272,9 +273,9 @@ def test_a_cluster_with_host_names_forms_and_survives_the_upgrade_steps_and_a_po
 
 def test_a_bad_setting_stops_the_guide_and_a_loopback_name_is_explained(tmp_path, venv_layer):
     with open_site(tmp_path, venv_layer, 2, "venv") as operator:
-        machine, start = operator.machines[0], block_with("deploying.md", "config check")
+        machine, start = operator.machines[0], block_with("operate/deploying.md", "config check")
         for text in ("NODE=n1", "python3.14 -m venv", "openssl req"):
-            operator.run(block_with("deploying.md", text), [1])
+            operator.run(block_with("operate/deploying.md", text), [1])
         operator.run(f"echo 'colour: blue' >> $CONFIG\n{start}", [1])
         assert "colour" in (tmp_path / "home/n1").read_text() and machine.show("wheelsched", "UnitFileState") == "disabled"
 

@@ -272,7 +272,7 @@ def test_runs_are_told_without_what_they_share() -> None:
 
 
 def test_the_example_of_the_page_is_what_is_printed(call_import: Call, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs" / "migrating.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/switch/importing.md").read_text(encoding="utf-8")
     crontab = page.partition("```crontab\n")[2].partition("```")[0]
     file = tmp_path / "shop.cron"
     file.write_text(crontab)
@@ -281,7 +281,7 @@ def test_the_example_of_the_page_is_what_is_printed(call_import: Call, tmp_path:
 
 
 def test_the_json_of_the_page_is_a_beat_schedule(call_import: Call, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs" / "migrating.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/switch/importing.md").read_text(encoding="utf-8")
     file = tmp_path / "beat.json"
     file.write_text(page.partition("```json\n")[2].partition("```")[0])
     assert [schedule["spec"].get("cron") for schedule in json.loads(call_import("celery-beat", file, "--json")[1])["schedules"]] == [
