@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-# An absence ends only once the node has stayed connected for this long, so that a crash loop counts as one absence.
 STEADY_MS: Final = 30_000
 # A node that disconnects this often within one absence is in a crash loop. Fewer disconnections may be an operator's restarts.
 CRASH_LOOP_COUNT: Final = 3
