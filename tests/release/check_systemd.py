@@ -198,7 +198,9 @@ def test_the_heartbeat_follows_bad_news_but_stops_if_the_check_cannot_run_or_del
     with mail_server("192.0.2.2") as mail, http_server("192.0.2.2", lambda _: b"HTTP/1.1 204 No Content\r\n\r\n") as monitor:
         machine.run("! id wheelsched-check || userdel wheelsched-check; rm -rf /var/{lib,cache}/wheelsched-check")  # of the last test
         operator.run(
-            block_with("operate/deploying.md", "wheelsched-check.timer").replace("localhost", mail.address).replace("check --cl", "beat --cl")
+            block_with("operate/deploying.md", "wheelsched-check.timer")
+            .replace("localhost", mail.address)
+            .replace("check --cl", "beat --cl")
         )
         operator.run(block_with("operate/deploying.md", "ExecStartPost").replace("PING_URL", f"{monitor.url}/secret-id"))
         machine.run("systemctl disable --now wheelsched-check.timer; systemctl stop wheelsched-check")
