@@ -17,7 +17,7 @@ def recipe(tmp_path, monkeypatch):
 
     def load(guide, function, module=None):
         (block,) = (block for block in blocks_of(ROOT / f"docs/{guide}.md") if f"def {function}(" in block.text)
-        exec(compile(block.text, block.place, "exec"), names := {"__name__": module or guide})
+        exec(compile(block.text, block.place, "exec"), names := {"__name__": module or guide.rpartition("/")[2]})
         return names
 
     with requiring_awaits(tmp_path):
