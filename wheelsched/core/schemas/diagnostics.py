@@ -33,8 +33,15 @@ class WorkerInfo(ResponseModel, kw_only=True):
     worker: str
     queues: Annotated[list[str], Meta(description="The queues that it has claimed from.")]
     running: Annotated[int, Meta(description="The number of jobs that are leased to it.")]
-    slots: Annotated[int, Meta(description="The most jobs that it runs at once, if its claims say so.")] | None
-    last_seen_at: Instant
+    slots: (
+        Annotated[
+            int, Meta(description="The most jobs that it runs at once, from the `Wheelsched-Worker-Slots` header of its latest claim.")
+        ]
+        | None
+    )
+    last_seen_at: Annotated[
+        Instant, Meta(description="When its last claim or heartbeat arrived. A failover or restart counts as a heartbeat.")
+    ]
     is_stopped: Annotated[bool, Meta(description="True if it has said that it stopped, and has not claimed since.")] | UnsetType = UNSET
 
 
@@ -86,6 +93,8 @@ class JobMatches(ResponseModel, kw_only=True):
 
 
 class JobSums(ResponseModel):
+    """The numbers of unfinished and dead jobs. `ready` counts the QUEUED ones."""
+
     scheduled: int
     ready: int
     running: int
@@ -189,13 +198,16 @@ class DeadLetterSummary(ResponseModel, kw_only=True):
 SEARCH_TEXT_LENGTHS = {"minLength": 1, "maxLength": SEARCH_TEXT_LENGTH_MAX}
 PAYLOAD_FILTER = "Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched."
 ERROR_FILTER = "Only jobs whose error, in the one line that lists show, contains this text, ignoring case."
-UPCOMING_RUNS_FILTER = "Whether to include the runs of schedules whose time has not come. The default is true."
+UPCOMING_RUNS_FILTER = (
+    "Whether to include the runs of schedules whose time has not come, even if they were rescheduled. The default is true. "
+    "Manual runs, backfills and runs that wait for an earlier one are always included."
+)
 _BULK_UPCOMING_RUNS = "Whether to include the runs of schedules whose time has not come. The default is false, unless `schedule` is set."
 
 
 class BulkFilter(RequestModel, kw_only=True):
     """Selects the jobs for a bulk action. Set at least one field. `status` defaults to the statuses that the action applies to. `from`
-    (inclusive) and `to` limit the jobs' `fire_at`.
+    (inclusive) and `to` limit the jobs' `fire_at`. `payload` and `error` also need the `read` scope. Null or an empty value gets 400.
     """
 
     queue: Name | UnsetType = UNSET
@@ -207,7 +219,16 @@ class BulkFilter(RequestModel, kw_only=True):
     error_group: (
         Annotated[str, Meta(min_length=1, max_length=200, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
-    job_key: JobKey | UnsetType = UNSET
+    job_key: (
+        Annotated[
+            JobKey,
+            Meta(
+                description="Selects the unfinished jobs with this key. Without `queue`, a cancellation covers all of the token's "
+                "queues. With no other filter than `queue`, it needs only the `produce` scope."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     job_keys: (
         Annotated[list[JobKey], Meta(min_length=1, max_length=BATCH_ITEMS_MAX, description="Instead of `job_key`, for a cancellation.")]
         | UnsetType
@@ -234,9 +255,29 @@ class BulkRequest(RequestModel, kw_only=True):
 
     null_means_omitted = False
 
-    job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
+    job_ids: (
+        Annotated[
+            list[str],
+            Meta(
+                min_length=1,
+                max_length=BATCH_ITEMS_MAX,
+                description="The jobs that the action applies to count as matched. The others are already in the requested state, or "
+                "are counted in `refused`.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     filter: BulkFilter | UnsetType = UNSET
-    dry_run: Annotated[bool, Meta(description="Count the matching jobs, up to 100,000, and change nothing.")] | UnsetType = UNSET
+    dry_run: (
+        Annotated[
+            bool,
+            Meta(
+                description="Count the matching jobs, up to 100,000, and change nothing. For a redrive, the tasks and children of "
+                "cancelled flows and parents are counted in `refused`."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     preview: Annotated[bool, Meta(description="With `dry_run`, also describe the matching jobs.")] | UnsetType = UNSET
     limit: _BulkLimit | UnsetType = UNSET
     cursor: (
@@ -271,20 +312,16 @@ class WorkCount(ResponseModel, kw_only=True):
 
 
 class BulkPreview(ResponseModel, kw_only=True):
-    """What a bulk action would change. It needs the `read` scope, and is omitted otherwise."""
+    """What a bulk action would change. It needs the `read` scope, and is omitted otherwise. Only 2,000 tasks and schedules are counted by
+    name, and 120,000 children and tasks in each group.
+    """
 
     counts: Annotated[list[WorkCount], Meta(description="The 20 largest counts, largest first.")]
     upcoming_runs: Annotated[int, Meta(description="How many of the jobs are runs of schedules whose time has not come.")]
     upcoming_schedules: Annotated[list[str], Meta(description="The names of up to 20 of those schedules.")]
     jobs: Annotated[list[Job], Meta(description="Up to 5 of the jobs, as with `view=preview`.")]
-    statuses: (
-        Annotated[dict[str, int], Meta(description="The number of jobs by status. It is omitted while a leader runs 0.9.0 or earlier.")]
-        | UnsetType
-    ) = UNSET
-    linked: (
-        Annotated[int, Meta(description="How many children and tasks go with the jobs, without matching. It needs data format 8.")]
-        | UnsetType
-    ) = UNSET
+    statuses: Annotated[dict[str, int], Meta(description="The number of jobs by status.")] | UnsetType = UNSET
+    linked: Annotated[int, Meta(description="How many children and tasks go with the jobs, without matching.")] | UnsetType = UNSET
     is_linked_exact: Annotated[bool, Meta(description="If false, `linked` is a lower bound.")] | UnsetType = UNSET
 
 
@@ -294,7 +331,13 @@ class BulkResult(ResponseModel, kw_only=True):
     """
 
     matched: int
-    is_exact: bool
+    is_exact: Annotated[
+        bool,
+        Meta(
+            description="False if a dry run has more than 100,000 matches or had to scan millions of jobs, if children follow in "
+            "the background, and for the first request with a cursor of an action that began more than a day ago."
+        ),
+    ]
     changed: int
     refused: dict[str, int]
     next_cursor: str | None

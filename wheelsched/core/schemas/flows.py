@@ -13,11 +13,19 @@ from wheelsched.core.schemas.jobs import CommonJobRequestFields
 
 
 class FlowTask(CommonJobRequestFields, kw_only=True):
-    """One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's."""
+    """One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. Its retention defaults to the
+    flow's own, or else to that of the task's queue.
+    """
 
     queue: Name | UnsetType = UNSET
     after: (
-        Annotated[list[Name], Meta(max_length=FLOW_TASKS_MAX, description="The tasks of this flow that must come first.")] | UnsetType
+        Annotated[
+            list[Name],
+            Meta(
+                max_length=FLOW_TASKS_MAX, description="The tasks of this flow that must come first, each listed once. A cycle is rejected."
+            ),
+        ]
+        | UnsetType
     ) = UNSET
     when: (
         Annotated[

@@ -42,7 +42,7 @@ from wheelsched.core.schemas.strict_json import shown
 
 
 class Precise(RequestModel, tag_field="class", tag="precise", kw_only=True):
-    """The job is due exactly at `run_at`."""
+    """The job is due exactly at `run_at`. This is the default timing."""
 
 
 class Flexible(RequestModel, tag_field="class", tag="flexible", kw_only=True):
@@ -60,23 +60,58 @@ _DELAYS = Meta(
     description="The exact delay before each retry. The job gets one attempt more than the list has delays, unless `max_attempts` or "
     "`for_s` is given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.",
 )
-_FACTOR = Meta(ge=1, le=limits.RETRY_FACTOR_MAX, description="How much the delay grows with each retry. The default is 2.")
+_FACTOR = Meta(
+    ge=1,
+    le=limits.RETRY_FACTOR_MAX,
+    description="How much the delay grows with each retry, with up to three decimal places. The default is 2.",
+)
 _JITTER = Meta(
     description="Wait for a random time between 0 and the delay. The default is true, or false with `delays_s`. If it is false, "
-    "`max_backoff_s` has no default."
+    "`max_backoff_s` has no default, and a delay stops growing at 366 days."
 )
 
 
 class Retry(RequestModel, kw_only=True):
-    """The retry policy. A delay is taken from `delays_s`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1))."""
+    """The retry policy. The delay after failure n is entry n of `delays_s`, or else `min(max_backoff_s, initial_backoff_s * factor^(n -
+    1))`. It counts from the end of the attempt. With `delays_s`, `factor` or `jitter`, a redrive starts again at the first delay. A job's
+    policy never takes fields from its queue's.
+    """
 
-    max_attempts: Annotated[int, Meta(ge=1, extra_json_schema={"maximum": limits.ATTEMPTS_MAX})] | UnsetType = UNSET
-    initial_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
-    max_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
+    max_attempts: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                extra_json_schema={"maximum": limits.ATTEMPTS_MAX},
+                description="The default is 6. With `for_s`, only 1,000,000 may be sent, which is what responses show.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+    initial_backoff_s: (
+        Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="The first delay. The default is 10.")] | UnsetType
+    ) = UNSET
+    max_backoff_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=limits.BACKOFF_S_MAX,
+                description="The longest delay. The default is 600, or `initial_backoff_s` if that is longer.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     for_s: (
         Annotated[
             float,
-            Meta(ge=0, le=limits.DELAY_S_MAX, description="Retry for this long after the first attempt starts, instead of `max_attempts`."),
+            Meta(
+                ge=0,
+                le=limits.DELAY_S_MAX,
+                description="Retry for this long after the first attempt starts, instead of `max_attempts`. A later failure makes the "
+                "job DEAD, unless it is the first. A random backoff ends with the period, but an exact delay or "
+                "`retry_after_s` is not shortened. A redrive starts a new period.",
+            ),
         ]
         | UnsetType
     ) = UNSET
@@ -118,7 +153,7 @@ def check_retry(retry: Retry, faults: list[Fault]) -> None:
 
 
 class TaskTarget(RequestModel, tag_field="type", tag="task", kw_only=True):
-    """A worker claims and runs the job."""
+    """A worker claims and runs the job. This is the default target."""
 
 
 class SecretHeader(RequestModel, kw_only=True):
@@ -139,7 +174,9 @@ TargetHeaders = Annotated[
     dict[str, str | SecretHeader],
     Meta(
         max_length=limits.TARGET_HEADERS_MAX,
-        description="Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret.",
+        description="Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret, which needs an https URL. "
+        "You cannot set the headers that HTTP itself controls, `Idempotency-Key`, `traceparent`, `tracestate`, `webhook-…` or "
+        "`Wheelsched-…`.",
     ),
 ]
 
@@ -148,13 +185,24 @@ class HttpTarget(RequestModel, tag_field="type", tag="http", kw_only=True):
     """The cluster runs the job by sending an HTTP request."""
 
     url: TargetUrl
-    method: Annotated[MethodName, Meta(extra_json_schema={"default": "POST"})] | UnsetType = UNSET
+    method: (
+        Annotated[
+            MethodName,
+            Meta(
+                extra_json_schema={"default": "POST"},
+                description="GET and DELETE send no body, so they cannot be combined with a payload or `body`.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     headers: TargetHeaders | UnsetType = UNSET
     body: (
         Annotated[str, Meta(description="Text to send as the request body, in UTF-8, instead of a payload. It has a payload's size limit.")]
         | UnsetType
     ) = UNSET
-    timeout_s: Annotated[TimeoutS, Meta(description="An alias for the job's `timeout_s`.")] | UnsetType = UNSET
+    timeout_s: (
+        Annotated[TimeoutS, Meta(description="An alias for the job's `timeout_s`. If both are given, they must be equal.")] | UnsetType
+    ) = UNSET
     retry_on: (
         Annotated[
             list[Annotated[int, Meta(ge=400, le=499)]],
@@ -188,19 +236,32 @@ class CommonJobRequestFields(RequestModel, kw_only=True):
     """The fields that a job and a flow's task have in common."""
 
     timing: Timing | UnsetType = UNSET
-    priority: PriorityName | UnsetType = UNSET
+    priority: (
+        Annotated[PriorityName, Meta(description="The order in which jobs are claimed within a queue. The default is `default`.")]
+        | UnsetType
+    ) = UNSET
     target: Target | UnsetType = UNSET
     payload: Json | UnsetType = UNSET
     payload_ref: PayloadRef | UnsetType = UNSET
     retry: Retry | UnsetType = UNSET
-    timeout_s: TimeoutS | UnsetType = UNSET
+    timeout_s: (
+        Annotated[
+            TimeoutS,
+            Meta(
+                description="How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands "
+                "for no limit."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     start_deadline_s: (
         Annotated[
             float,
             Meta(
                 ge=0,
                 le=limits.DELAY_S_MAX,
-                description="The job is SKIPPED if its first attempt has not started this many seconds after `fire_at`.",
+                description="The job is SKIPPED if its first attempt has not started this many seconds after `fire_at`. The first claim "
+                "meets the deadline, even if it is later released.",
             ),
         ]
         | UnsetType
@@ -253,12 +314,25 @@ JobId = Annotated[str, Meta(extra_json_schema={"pattern": JOB_ID_PATTERN})]
 
 
 class JobCreate(JobTemplate, kw_only=True):
-    run_at: Instant | UnsetType = UNSET
+    run_at: (
+        Annotated[
+            Instant,
+            Meta(
+                description="When to run. The default is now. A time in the past is due at once, and `fire_at` is then the time of "
+                "acceptance. Cannot be combined with `delay_s`. A time before 1970 may be rejected."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     delay_s: DelayS | UnsetType = UNSET
     requested_at: (
         Annotated[
             Instant,
-            Meta(description="When the job was requested, if it is sent later. `start_deadline_s` counts as if it had been sent then."),
+            Meta(
+                description="When the job was requested, if it is sent later. `start_deadline_s` counts as if it had been sent then. "
+                "`fire_at` is then what it would have been, even if that has passed, except under `ordered_keys`. It is not "
+                "allowed on a parent, and is not compared for an idempotency key."
+            ),
         ]
         | UnsetType
     ) = UNSET
@@ -273,16 +347,31 @@ class JobCreate(JobTemplate, kw_only=True):
             Meta(
                 ge=0,
                 le=limits.DELAY_S_MAX,
-                description="With `on_conflict: replace`, the job is due at most this long after the first request that it replaces.",
+                description="With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. "
+                "Jobs that have already run do not count. If that time has passed, it is still the new job's `fire_at`. "
+                "Send it with every request.",
             ),
         ]
         | UnsetType
     ) = UNSET
     parent: (
-        Annotated[JobId, Meta(description="Makes the job a child of the job with this id, which must be waiting for children.")] | UnsetType
+        Annotated[
+            JobId,
+            Meta(
+                description="Makes the job a child of the job with this id, which must be waiting for children. A child can be in any "
+                "queue, and cannot have a `job_key`. Its idempotency key is scoped to its parent."
+            ),
+        ]
+        | UnsetType
     ) = UNSET
     wait_for_children: (
-        Annotated[bool, Meta(description="Makes the job a parent, which is due once it is closed and none of its children is unfinished.")]
+        Annotated[
+            bool,
+            Meta(
+                description="Makes the job a parent, which is due once it is closed and none of its children is unfinished. A parent "
+                "cannot be a flow."
+            ),
+        ]
         | UnsetType
     ) = UNSET
     close_within_s: (
@@ -337,10 +426,20 @@ class BatchJob(JobCreate, kw_only=True):
 
 class JobBatch(RequestModel, kw_only=True):
     jobs: Annotated[list[Annotated[Raw, batch_item("BatchJob")]], BATCH_LENGTH]
-    spread_s: SpreadS | UnsetType = UNSET
+    spread_s: (
+        Annotated[
+            SpreadS, Meta(description="Spread the jobs over a window of this many seconds, by job id, or by job key under `ordered_keys`.")
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class JobPatch(RequestModel, kw_only=True):
+    """Changes to a job. Within `retry`, only the given fields change, with three exceptions. `delays_s` replaces the whole policy. A
+    backoff or `factor` removes `delays_s`. Turning off `jitter` removes a `max_backoff_s` that has the default value, unless you send it
+    again.
+    """
+
     null_means_omitted = False
 
     run_at: Instant | UnsetType = UNSET
@@ -353,7 +452,10 @@ class JobPatch(RequestModel, kw_only=True):
     timeout_s: TimeoutS | UnsetType = UNSET
     retention_s: RetentionS | UnsetType = UNSET
     dead_retention_s: DeadRetentionS | UnsetType = UNSET
-    labels: Labels | UnsetType = UNSET
+    labels: (
+        Annotated[Labels, Meta(description="Replaces the labels, except `task` and those that start with `wheelsched.` or `django.`.")]
+        | UnsetType
+    ) = UNSET
 
 
 class RetryInfo(ResponseModel, kw_only=True):
@@ -380,7 +482,10 @@ class IntervalInfo(ResponseModel, kw_only=True):
 
 
 class FlowTaskInfo(ResponseModel, kw_only=True):
-    """The state of a flow's task. `job_id` is its latest job, or null if it has not started."""
+    """The state of a flow's task. `job_id` is its latest job, or null if it has not started. A task has the status of its job. Without one
+    it is BLOCKED (not started), UPSTREAM_FAILED (a task that it needs did not succeed), CANCELLED, or SKIPPED (it handles a failure that
+    did not happen).
+    """
 
     status: TaskStatusName
     after: list[str]
@@ -403,25 +508,34 @@ class ChildrenInfo(ResponseModel, kw_only=True):
 
 
 class Job(ResponseModel, kw_only=True):
+    """A job. Its definition is shown with the defaults filled in, but a `retry` or `timeout_s` that was not given may change when the job
+    is claimed.
+    """
+
     job_id: str
     queue: str
     status: StatusName
     run_at: Instant
-    fire_at: Instant
+    fire_at: Annotated[Instant, Meta(description="When the job becomes due.")]
     timing: Timing
     priority: PriorityName
     target: TargetJson
     payload: Json | UnsetType = UNSET
     payload_ref: str | UnsetType = UNSET
-    payload_preview: Annotated[str, Meta(description="With `view=preview`: the start of the payload's JSON text.")] | UnsetType = UNSET
+    payload_preview: (
+        Annotated[
+            str, Meta(description="With `view=preview`: the first 200 bytes of the payload's JSON text, unless it is null or hidden.")
+        ]
+        | UnsetType
+    ) = UNSET
     retry: RetryInfo
     timeout_s: float
     start_deadline_s: float | UnsetType = UNSET
     retention_s: float | UnsetType = UNSET
     dead_retention_s: float | UnsetType = UNSET
     labels: dict[str, str]
-    version: int
-    attempt: int
+    version: Annotated[int, Meta(description="Starts at 1, and grows with every change. Becoming due is not a change.")]
+    attempt: Annotated[int, Meta(description="The current attempt's number, or 0 before the first.")]
     attempt_base: Annotated[int, Meta(description="The attempts before the job's last redrive. It is absent if 0.")] | UnsetType = UNSET
     created_at: Instant
     updated_at: Instant
@@ -437,7 +551,13 @@ class Job(ResponseModel, kw_only=True):
     worker: Annotated[str, Meta(description="With `view=preview`: the worker that is running the job.")] | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     result_size: (
-        Annotated[int, Meta(description="The bytes of a result that is a blob. Download it, because `result` is only a placeholder.")]
+        Annotated[
+            int,
+            Meta(
+                description="The bytes of a result that is a blob. Download it, because `result` is only a placeholder. A `last_error` "
+                "of the type `ResultRefused` says so too."
+            ),
+        ]
         | UnsetType
     ) = UNSET
     progress: Json | UnsetType = UNSET
@@ -447,8 +567,8 @@ class Job(ResponseModel, kw_only=True):
     data_interval: IntervalInfo | UnsetType = UNSET
     trigger: TriggerName | UnsetType = UNSET
     scheduled_local: NominalReading | UnsetType = UNSET
-    flow_run: str | UnsetType = UNSET
-    flow_task: str | UnsetType = UNSET
+    flow_run: Annotated[str, Meta(description="For a flow's task: the flow's `job_id`.")] | UnsetType = UNSET
+    flow_task: Annotated[str, Meta(description="For a flow's task: its name.")] | UnsetType = UNSET
     tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="A flow's tasks. Omitted in lists and batches.")] | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
     parent: str | UnsetType = UNSET

@@ -34,7 +34,9 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType | None = UNSET
     max_concurrency_per_key: Annotated[int, setting(
         "How many jobs with the same `job_key` may run at once, across all workers.",
-        title="Running at once per job key", ge=1, le=1_000_000, waits=True, details="See [Job keys](#job-keys).",
+        title="Running at once per job key", ge=1, le=1_000_000, waits=True,
+        details="Jobs without a key and flows are not limited. A CANCEL_REQUESTED job holds its key until its attempt ends. A change "
+        "applies to the jobs that already wait, and stops no running job. See [Job keys](../guides/job-keys.md#one-job-at-a-time).",
     )] | UnsetType | None = UNSET
     rate_per_s: Annotated[float, setting(
         "How many jobs may start per second, across all workers. The lowest rate is one a day.",
@@ -43,7 +45,9 @@ class QueuePut(RequestModel, kw_only=True):
     rate_per_key_per_s: Annotated[float, setting(
         "How many jobs with the same `job_key` may start per second. Their starts are evenly spaced, and other keys are not delayed.",
         title="Starts per second per job key", flag="--rate-per-key", ge=limits.RATE_PER_S_MIN, le=limits.RATE_PER_KEY_PER_S_MAX,
-        waits=True, details="See [Job keys](#job-keys).",
+        waits=True,
+        details="Retries count too. A key's last job is kept for one interval, whatever its retention, and discarding it lets the next "
+        "job start at once.",
     )] | UnsetType | None = UNSET
     rate_burst: Annotated[int, setting(
         "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
@@ -72,7 +76,7 @@ class QueuePut(RequestModel, kw_only=True):
     private: Annotated[bool, setting(
         "Show payloads, results, progress and errors only to tokens with the `operate` scope.",
         title="Payloads, results and errors", choices=("Visible to read-only tokens", "Visible only with the operate scope"), waits=True,
-        details="See [Private queues](#private-queues).",
+        details="A change reaches every node within a second. See [Private queues](#private-queues).",
     )] | UnsetType = UNSET
     retry: Annotated[Retry, setting(
         "The retry policy of the jobs that have none, neither their own nor their function's.",
@@ -102,7 +106,9 @@ class QueuePut(RequestModel, kw_only=True):
     ordered_keys: Annotated[bool, setting(
         "Run one job of each job key at a time, and let no other overtake it while it waits for a retry.",
         title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), waits=True,
-        details="See [Strict order](../guides/job-keys.md#strict-order).",
+        details="If more than 256 retries of a key and priority are due at once, their order holds among the 256 that became due first. "
+        "If a key has started several jobs when you turn this on, those that wait for a retry finish one by one before any other starts. "
+        "See [Strict order](../guides/job-keys.md#strict-order).",
     )] | UnsetType = UNSET
     callback_rewrites: Annotated[list[CallbackRewrite], Meta(max_length=REWRITES_MAX), setting(
         "Rules that send the queue's callbacks to other URLs, including those that are already waiting. "
@@ -115,7 +121,9 @@ class QueuePut(RequestModel, kw_only=True):
 
 
 class QueuePatch(QueuePut, kw_only=True):
-    """Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default."""
+    """Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default.
+    `retry.delays_s` replaces the whole policy, and a backoff or `factor` removes `delays_s`.
+    """
 
 
 class PauseRequest(RequestModel, kw_only=True):
@@ -139,7 +147,15 @@ class DeadSelection(RequestModel, kw_only=True):
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET
     all: Literal[True] | UnsetType = UNSET
     error_contains: (
-        Annotated[str, Meta(min_length=1, description="Case-sensitive text in the whole error, including its traceback.")] | UnsetType
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                description="Case-sensitive text in the whole error, including its traceback. To match the line that lists show, use a "
+                "bulk action with `error`.",
+            ),
+        ]
+        | UnsetType
     ) = UNSET
     limit: Annotated[int, Meta(ge=1)] | UnsetType = UNSET
     cursor: (
@@ -202,6 +218,8 @@ class PauseInfo(ResponseModel, kw_only=True):
 
 
 class LatenessInfo(ResponseModel, kw_only=True):
+    """How late the latest first attempts of the last five minutes started."""
+
     p50_s: float | None
     p99_s: float | None
 
@@ -217,7 +235,16 @@ class Queue(ResponseModel, kw_only=True):
     waiting_workers: Annotated[int, Meta(description="The number of claims that are long-polling.")]
     last_claim_at: Annotated[Instant, Meta(description="When a worker last polled, even if it got no job.")] | None
     starts_per_s: Annotated[float, Meta(description="Attempts started per second over the last minute.")]
-    empty_in_s: Annotated[float, Meta(description="The time to drain the QUEUED jobs at the current start rate.")] | None
+    empty_in_s: (
+        Annotated[
+            float,
+            Meta(
+                description="The time to drain the QUEUED jobs at the current start rate. It is null if none are starting, or if a "
+                "circuit breaker holds some back."
+            ),
+        ]
+        | None
+    )
     trouble: list[TroubleCode]
     late_for: Annotated[Literal["workers", "targets"], Meta(description="With `late`: what the late jobs wait for.")] | UnsetType = UNSET
     failing_target: Annotated[str, Meta(description="The failing host for which the oldest waiting callback waits.")] | UnsetType = UNSET
@@ -235,7 +262,13 @@ class Demand(ResponseModel, kw_only=True):
     """How many jobs workers could be running now in some queues."""
 
     jobs: Annotated[int, Meta(description="The sum of `due` and `running`.")]
-    due: Annotated[int, Meta(description="The QUEUED jobs, without those that a pause or a concurrency limit holds back.")]
+    due: Annotated[
+        int,
+        Meta(
+            description="The QUEUED jobs, without those that a pause or a concurrency limit holds back. Each node checks the keys "
+            "of up to 2,000 jobs, and a schedule's limit counts once a worker has asked for its runs."
+        ),
+    ]
     running: int
 
 

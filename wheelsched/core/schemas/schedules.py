@@ -82,7 +82,7 @@ class _ScheduleFields(RequestModel, kw_only=True):
         Annotated[
             str,
             Meta(
-                description="The time from which `every_s` is counted. The default is when `every_s` was set.",
+                description="The time from which `every_s` is counted. The default is `start_at`, or else when `every_s` was set.",
                 extra_json_schema={"format": "date-time"},
             ),
         ]
@@ -96,16 +96,32 @@ class _ScheduleFields(RequestModel, kw_only=True):
                 ge=0,
                 le=limits.WINDOW_S_MAX,
                 extra_json_schema={"default": 0},
-                description="Delays every run by a stable offset below this many seconds, hashed from the name.",
+                description="Delays every run by a stable offset below this many seconds, hashed from the name. `fire_at` includes the "
+                "offset, and `scheduled_for` and `next_runs` do not.",
             ),
         ]
         | UnsetType
         | None
     ) = UNSET
     missed_runs: MissedRuns | UnsetType | None = UNSET
-    overlap: Annotated[OverlapPolicy, Meta(extra_json_schema={"default": "allow"})] | UnsetType | None = UNSET
+    overlap: (
+        Annotated[
+            OverlapPolicy,
+            Meta(extra_json_schema={"default": "allow"}, description="What an occurrence does while an earlier run is unfinished."),
+        ]
+        | UnsetType
+        | None
+    ) = UNSET
     max_concurrency: (
-        Annotated[int, Meta(ge=1, le=1000000, description="The most runs that may be in progress at once. There is no limit by default.")]
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1000000,
+                description="The most runs that may be in progress at once. There is no limit by default. Further runs stay QUEUED, and "
+                "further flows SCHEDULED.",
+            ),
+        ]
         | UnsetType
         | None
     ) = UNSET
@@ -113,7 +129,13 @@ class _ScheduleFields(RequestModel, kw_only=True):
         Annotated[str, Meta(description="Nothing runs before this time.", extra_json_schema={"format": "date-time"})] | UnsetType | None
     ) = UNSET
     end_at: (
-        Annotated[str, Meta(description="Nothing runs at or after this time.", extra_json_schema={"format": "date-time"})]
+        Annotated[
+            str,
+            Meta(
+                description="No run is scheduled at or after this time. With jitter or a start window, the last run may still start later.",
+                extra_json_schema={"format": "date-time"},
+            ),
+        ]
         | UnsetType
         | None
     ) = UNSET

@@ -28,15 +28,18 @@ class TokenCreate(RequestModel, kw_only=True):
     Only a caller with a cluster token may do that.
     """
 
-    name: Name
-    scopes: Annotated[list[ScopeName], Meta(min_length=1, max_length=6, extra_json_schema={"uniqueItems": True})]
+    name: Annotated[Name, Meta(description="A label for people.")]
+    scopes: Annotated[
+        list[ScopeName],
+        Meta(min_length=1, max_length=6, extra_json_schema={"uniqueItems": True}, description="Only a cluster token can have `monitor`."),
+    ]
     queues: (
         Annotated[
             list[Annotated[str, Meta(extra_json_schema=_QUEUES)]],
             Meta(
                 min_length=1,
                 max_length=limits.TOKEN_QUEUES_MAX,
-                description="Restricts the token to these queues. Each name may end in `*`.",
+                description="Restricts the token to these queues. Each name may end in `*`. Cannot be combined with `admin`.",
             ),
         ]
         | UnsetType
@@ -114,8 +117,10 @@ class AuditActor(ResponseModel, kw_only=True):
 
 
 class AuditEntry(ResponseModel, kw_only=True):
-    """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `object` is the name
-    or id of what changed. `detail` is the request body without payloads, text bodies and headers, truncated to 2 KiB."""
+    """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `action` is the
+    endpoint's `operationId`, and `object` is the name or id of what changed. `detail` is the request body without payloads, text bodies and
+    headers, truncated to 2 KiB unless it has `callback_rewrites`. A search text and the query of a URL read `hidden`.
+    """
 
     at: Instant
     tenant: Name | None

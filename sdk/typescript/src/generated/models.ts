@@ -67,8 +67,9 @@ export interface AuditActor {
 }
 
 /**
- * One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `object` is the
- * name or id of what changed. `detail` is the request body without payloads, text bodies and headers, truncated to 2 KiB.
+ * One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `action` is the
+ * endpoint's `operationId`, and `object` is the name or id of what changed. `detail` is the request body without payloads, text
+ * bodies and headers, truncated to 2 KiB unless it has `callbackRewrites`. A search text and the query of a URL read `hidden`.
  */
 export interface AuditEntry {
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -137,22 +138,37 @@ export interface BatchAcknowledgement {
 
 export interface BatchCompletion {
   outcome: "cancelled" | "fatal_failure" | "retryable_failure" | "succeeded";
-  /** A string or an object, truncated to 4 KiB. */
+  /**
+   * A string or an object, truncated to 4 KiB. With `succeeded` it is ignored, unless its `type` is `ResultRefused`. That error says
+   * why the job has no result, and becomes its `lastError`.
+   */
   error?: string | Record<string, unknown> | undefined;
-  /** Any JSON value. It is returned byte for byte. */
+  /** Any JSON value, up to the limit for a payload. Send a larger one with `:succeed`. */
   result?: unknown | undefined;
+  /** The delay before the next attempt, instead of the policy's. */
   retryAfterS?: number | undefined;
-  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
+  /**
+   * Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. They are durable before the response. After a
+   * timeout or an expired lease they are still stored until the job's next claim, although the response is 409. They are dropped while
+   * the tenant is at `maxStoredBytes`.
+   */
   log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
 
 export interface BatchHeartbeat {
-  /** Length of the lease in seconds. */
+  /**
+   * The new length of the lease in seconds, counted from now. The default is the claim's. After a restart or a change of leader it is
+   * the longest that the attempt has had, and a shortened lease returns to that length.
+   */
   leaseS?: number | undefined;
-  /** Any JSON value. It is returned byte for byte. */
+  /** Any JSON value of up to 4 KiB. The job shows it while the attempt runs. */
   progress?: unknown | undefined;
-  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
+  /**
+   * Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. They are durable before the response. After a
+   * timeout or an expired lease they are still stored until the job's next claim, although the response is 409. They are dropped while
+   * the tenant is at `maxStoredBytes`.
+   */
   log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
@@ -160,6 +176,7 @@ export interface BatchHeartbeat {
 /** One job in a batch. */
 export interface BatchJob {
   timing?: Precise | Flexible | undefined;
+  /** The order in which jobs are claimed within a queue. The default is `default`. */
   priority?: "bulk" | "critical" | "default" | undefined;
   target?: TaskTarget | HttpTarget | undefined;
   /** Any JSON value. It is returned byte for byte. */
@@ -167,9 +184,12 @@ export interface BatchJob {
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
   retry?: Retry | undefined;
-  /** How long one attempt may run, in seconds. */
+  /** How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands for no limit. */
   timeoutS?: number | undefined;
-  /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
+  /**
+   * The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. The first claim meets the deadline, even
+   * if it is later released.
+   */
   startDeadlineS?: number | undefined;
   /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
   retentionS?: number | undefined;
@@ -181,21 +201,34 @@ export interface BatchJob {
   queue: string;
   /** Makes the job a flow of named tasks, up to 256 KiB in total. Cannot be combined with target, retry, timeout_s or start_deadline_s. */
   tasks?: Record<string, FlowTask> | undefined;
-  /** An RFC 3339 timestamp with an offset or Z. */
+  /**
+   * When to run. The default is now. A time in the past is due at once, and `fireAt` is then the time of acceptance. Cannot be
+   * combined with `delayS`. A time before 1970 may be rejected.
+   */
   runAt?: Date | string | undefined;
   /** Seconds to wait after the request is accepted. */
   delayS?: number | undefined;
-  /** When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. */
+  /**
+   * When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. `fireAt` is then what it
+   * would have been, even if that has passed, except under `orderedKeys`. It is not allowed on a parent, and is not compared for an
+   * idempotency key.
+   */
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
   /** What to do if an unfinished job of this task has this `jobKey`. Default: `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
-  /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
+  /**
+   * With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. Jobs that have already run
+   * do not count. If that time has passed, it is still the new job's `fireAt`. Send it with every request.
+   */
   maxDelayS?: number | undefined;
-  /** Makes the job a child of the job with this id, which must be waiting for children. */
+  /**
+   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue, and cannot have a
+   * `jobKey`. Its idempotency key is scoped to its parent.
+   */
   parent?: string | undefined;
-  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. */
+  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. A parent cannot be a flow. */
   waitForChildren?: boolean | undefined;
   /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
   closeWithinS?: number | undefined;
@@ -229,9 +262,13 @@ export interface BroadcastList {
 }
 
 export interface BulkDiscard {
+  /** The jobs that the action applies to count as matched. The others are already in the requested state, or are counted in `refused`. */
   jobIds?: ReadonlyArray<string> | undefined;
   filter?: BulkFilter | undefined;
-  /** Count the matching jobs, up to 100,000, and change nothing. */
+  /**
+   * Count the matching jobs, up to 100,000, and change nothing. For a redrive, the tasks and children of cancelled flows and parents
+   * are counted in `refused`.
+   */
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
@@ -245,7 +282,7 @@ export interface BulkDiscard {
 
 /**
  * Selects the jobs for a bulk action. Set at least one field. `status` defaults to the statuses that the action applies to. `from`
- * (inclusive) and `to` limit the jobs' `fireAt`.
+ * (inclusive) and `to` limit the jobs' `fireAt`. `payload` and `error` also need the `read` scope. Null or an empty value gets 400.
  */
 export interface BulkFilter {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -261,7 +298,10 @@ export interface BulkFilter {
   to?: Date | string | undefined;
   /** An `errorGroup` from `GET /v1/dead-letters`. */
   errorGroup?: string | undefined;
-  /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
+  /**
+   * Selects the unfinished jobs with this key. Without `queue`, a cancellation covers all of the token's queues. With no other filter
+   * than `queue`, it needs only the `produce` scope.
+   */
   jobKey?: string | undefined;
   /** Instead of `jobKey`, for a cancellation. */
   jobKeys?: ReadonlyArray<string> | undefined;
@@ -275,7 +315,10 @@ export interface BulkFilter {
   upcomingRuns?: boolean | undefined;
 }
 
-/** What a bulk action would change. It needs the `read` scope, and is omitted otherwise. */
+/**
+ * What a bulk action would change. It needs the `read` scope, and is omitted otherwise. Only 2,000 tasks and schedules are counted
+ * by name, and 120,000 children and tasks in each group.
+ */
 export interface BulkPreview {
   /** The 20 largest counts, largest first. */
   counts: Array<WorkCount>;
@@ -285,18 +328,22 @@ export interface BulkPreview {
   upcomingSchedules: Array<string>;
   /** Up to 5 of the jobs, as with `view=preview`. */
   jobs: Array<Job>;
-  /** The number of jobs by status. It is omitted while a leader runs 0.9.0 or earlier. */
+  /** The number of jobs by status. */
   statuses?: Record<string, number>;
-  /** How many children and tasks go with the jobs, without matching. It needs data format 8. */
+  /** How many children and tasks go with the jobs, without matching. */
   linked?: number;
   /** If false, `linked` is a lower bound. */
   isLinkedExact?: boolean;
 }
 
 export interface BulkRedrive {
+  /** The jobs that the action applies to count as matched. The others are already in the requested state, or are counted in `refused`. */
   jobIds?: ReadonlyArray<string> | undefined;
   filter?: BulkFilter | undefined;
-  /** Count the matching jobs, up to 100,000, and change nothing. */
+  /**
+   * Count the matching jobs, up to 100,000, and change nothing. For a redrive, the tasks and children of cancelled flows and parents
+   * are counted in `refused`.
+   */
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
@@ -310,9 +357,13 @@ export interface BulkRedrive {
 
 /** Selects the jobs for a bulk action, with either `jobIds` or `filter`. */
 export interface BulkRequest {
+  /** The jobs that the action applies to count as matched. The others are already in the requested state, or are counted in `refused`. */
   jobIds?: ReadonlyArray<string> | undefined;
   filter?: BulkFilter | undefined;
-  /** Count the matching jobs, up to 100,000, and change nothing. */
+  /**
+   * Count the matching jobs, up to 100,000, and change nothing. For a redrive, the tasks and children of cancelled flows and parents
+   * are counted in `refused`.
+   */
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
@@ -328,6 +379,10 @@ export interface BulkRequest {
  */
 export interface BulkResult {
   matched: number;
+  /**
+   * False if a dry run has more than 100,000 matches or had to scan millions of jobs, if children follow in the background, and for
+   * the first request with a cursor of an action that began more than a day ago.
+   */
   isExact: boolean;
   changed: number;
   refused: Record<string, number>;
@@ -380,28 +435,30 @@ export interface ClaimAbandonment {
 }
 
 export interface ClaimMany {
+  /** The most jobs to return. */
   max?: number | undefined;
-  /** Length of the lease in seconds. */
+  /** Length of the lease in seconds. The default is the queue's `leaseS`. */
   leaseS?: number | undefined;
   /** How long to wait for the first ready job, in seconds. */
   waitS?: number | undefined;
-  /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
+  /** The worker's name, which appears in the job's attempts and in the list of workers. */
   worker?: string | undefined;
-  /** Attempts to complete before new jobs are claimed. */
+  /** Attempts to complete before new jobs are claimed. The response has their `results`, in order. */
   completions?: ReadonlyArray<BatchCompletion> | undefined;
   /** The queues to claim from, in order of preference. */
   queues: ReadonlyArray<string>;
 }
 
 export interface ClaimRequest {
+  /** The most jobs to return. */
   max?: number | undefined;
-  /** Length of the lease in seconds. */
+  /** Length of the lease in seconds. The default is the queue's `leaseS`. */
   leaseS?: number | undefined;
   /** How long to wait for the first ready job, in seconds. */
   waitS?: number | undefined;
-  /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
+  /** The worker's name, which appears in the job's attempts and in the list of workers. */
   worker?: string | undefined;
-  /** Attempts to complete before new jobs are claimed. */
+  /** Attempts to complete before new jobs are claimed. The response has their `results`, in order. */
   completions?: ReadonlyArray<BatchCompletion> | undefined;
 }
 
@@ -419,7 +476,9 @@ export interface ClaimedJobInfo {
   leaseToken: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   leaseExpiresAt: string;
+  /** The same for all attempts of the job, so that the handler can recognise a second run. */
   idempotencyKey: string;
+  /** Grows with every claim, so that a store can reject the writes of an outdated attempt. */
   fencingToken: number;
   /** Any JSON value. It is returned byte for byte. */
   payload?: unknown;
@@ -429,9 +488,13 @@ export interface ClaimedJobInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   fireAt: string;
   timeoutS: number;
+  /** The last attempt is `attemptBase` plus this. */
   maxAttempts: number;
   labels: Record<string, string>;
-  /** Which of `retry` and `timeoutS` nobody has given the job. Absent before format 8. */
+  /**
+   * Which of `retry` and `timeoutS` nobody has given the job. Until it has a policy, each claim gives it the queue's current one. Jobs
+   * and schedules that were stored before format 8 count as having both.
+   */
   defaulted?: Array<string>;
   retentionS?: number;
   deadRetentionS?: number;
@@ -597,12 +660,20 @@ export interface CompactionList {
 
 export interface Completion {
   outcome: "cancelled" | "fatal_failure" | "retryable_failure" | "succeeded";
-  /** A string or an object, truncated to 4 KiB. */
+  /**
+   * A string or an object, truncated to 4 KiB. With `succeeded` it is ignored, unless its `type` is `ResultRefused`. That error says
+   * why the job has no result, and becomes its `lastError`.
+   */
   error?: string | Record<string, unknown> | undefined;
-  /** Any JSON value. It is returned byte for byte. */
+  /** Any JSON value, up to the limit for a payload. Send a larger one with `:succeed`. */
   result?: unknown | undefined;
+  /** The delay before the next attempt, instead of the policy's. */
   retryAfterS?: number | undefined;
-  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
+  /**
+   * Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. They are durable before the response. After a
+   * timeout or an expired lease they are still stored until the job's next claim, although the response is 409. They are dropped while
+   * the tenant is at `maxStoredBytes`.
+   */
   log?: ReadonlyArray<LogLine> | undefined;
 }
 
@@ -684,7 +755,10 @@ export interface DeadLetterSummary {
 export interface DeadRedrive {
   jobIds?: ReadonlyArray<string> | undefined;
   all?: true | undefined;
-  /** Case-sensitive text in the whole error, including its traceback. */
+  /**
+   * Case-sensitive text in the whole error, including its traceback. To match the line that lists show, use a bulk action with
+   * `error`.
+   */
   errorContains?: string | undefined;
   limit?: number | undefined;
   /** The `startCursor` of a dry run of the same bulk action, with this queue as its only filter. */
@@ -697,7 +771,10 @@ export interface DeadRedrive {
 export interface DeadSelection {
   jobIds?: ReadonlyArray<string> | undefined;
   all?: true | undefined;
-  /** Case-sensitive text in the whole error, including its traceback. */
+  /**
+   * Case-sensitive text in the whole error, including its traceback. To match the line that lists show, use a bulk action with
+   * `error`.
+   */
   errorContains?: string | undefined;
   limit?: number | undefined;
   /** The `startCursor` of a dry run of the same bulk action, with this queue as its only filter. */
@@ -730,7 +807,10 @@ export interface DefaultsRequest {
 export interface Demand {
   /** The sum of `due` and `running`. */
   jobs: number;
-  /** The QUEUED jobs, without those that a pause or a concurrency limit holds back. */
+  /**
+   * The QUEUED jobs, without those that a pause or a concurrency limit holds back. Each node checks the keys of up to 2,000 jobs, and
+   * a schedule's limit counts once a worker has asked for its runs.
+   */
   due: number;
   running: number;
 }
@@ -800,9 +880,13 @@ export interface FlowClear {
   following?: boolean | undefined;
 }
 
-/** One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
+/**
+ * One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. Its retention defaults to
+ * the flow's own, or else to that of the task's queue.
+ */
 export interface FlowTask {
   timing?: Precise | Flexible | undefined;
+  /** The order in which jobs are claimed within a queue. The default is `default`. */
   priority?: "bulk" | "critical" | "default" | undefined;
   target?: TaskTarget | HttpTarget | undefined;
   /** Any JSON value. It is returned byte for byte. */
@@ -810,9 +894,12 @@ export interface FlowTask {
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
   retry?: Retry | undefined;
-  /** How long one attempt may run, in seconds. */
+  /** How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands for no limit. */
   timeoutS?: number | undefined;
-  /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
+  /**
+   * The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. The first claim meets the deadline, even
+   * if it is later released.
+   */
   startDeadlineS?: number | undefined;
   /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
   retentionS?: number | undefined;
@@ -822,7 +909,7 @@ export interface FlowTask {
   labels?: Record<string, string> | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   queue?: string | undefined;
-  /** The tasks of this flow that must come first. */
+  /** The tasks of this flow that must come first, each listed once. A cycle is rejected. */
   after?: ReadonlyArray<string> | undefined;
   /**
    * `succeeded` (the default) starts the task if all tasks in `after` succeeded. `ended` starts it once they have all finished.
@@ -831,7 +918,11 @@ export interface FlowTask {
   when?: "ended" | "failed" | "succeeded" | undefined;
 }
 
-/** The state of a flow's task. `jobId` is its latest job, or null if it has not started. */
+/**
+ * The state of a flow's task. `jobId` is its latest job, or null if it has not started. A task has the status of its job. Without
+ * one it is BLOCKED (not started), UPSTREAM_FAILED (a task that it needs did not succeed), CANCELLED, or SKIPPED (it handles a
+ * failure that did not happen).
+ */
 export interface FlowTaskInfo {
   status: "BLOCKED" | "CANCELLED" | "CANCEL_REQUESTED" | "DEAD" | "QUEUED" | "RETRYING" | "RUNNING" | "SCHEDULED" | "SKIPPED" | "SUCCEEDED" | "UPSTREAM_FAILED";
   after: Array<string>;
@@ -844,9 +935,13 @@ export interface FlowTaskInfo {
   finishedAt?: string;
 }
 
-/** One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
+/**
+ * One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. Its retention defaults to
+ * the flow's own, or else to that of the task's queue.
+ */
 export interface FlowTaskOutput {
   timing?: PreciseOutput | FlexibleOutput;
+  /** The order in which jobs are claimed within a queue. The default is `default`. */
   priority?: "bulk" | "critical" | "default";
   target?: TaskTargetOutput | HttpTargetOutput;
   /** Any JSON value. It is returned byte for byte. */
@@ -854,9 +949,12 @@ export interface FlowTaskOutput {
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string;
   retry?: RetryOutput;
-  /** How long one attempt may run, in seconds. */
+  /** How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands for no limit. */
   timeoutS?: number;
-  /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
+  /**
+   * The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. The first claim meets the deadline, even
+   * if it is later released.
+   */
   startDeadlineS?: number;
   /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
   retentionS?: number;
@@ -866,7 +964,7 @@ export interface FlowTaskOutput {
   labels?: Record<string, string>;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   queue?: string;
-  /** The tasks of this flow that must come first. */
+  /** The tasks of this flow that must come first, each listed once. A cycle is rejected. */
   after?: Array<string>;
   /**
    * `succeeded` (the default) starts the task if all tasks in `after` succeeded. `ended` starts it once they have all finished.
@@ -929,11 +1027,18 @@ export interface GroupTransfer {
 }
 
 export interface Heartbeat {
-  /** Length of the lease in seconds. */
+  /**
+   * The new length of the lease in seconds, counted from now. The default is the claim's. After a restart or a change of leader it is
+   * the longest that the attempt has had, and a shortened lease returns to that length.
+   */
   leaseS?: number | undefined;
-  /** Any JSON value. It is returned byte for byte. */
+  /** Any JSON value of up to 4 KiB. The job shows it while the attempt runs. */
   progress?: unknown | undefined;
-  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
+  /**
+   * Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. They are durable before the response. After a
+   * timeout or an expired lease they are still stored until the job's next claim, although the response is 409. They are dropped while
+   * the tenant is at `maxStoredBytes`.
+   */
   log?: ReadonlyArray<LogLine> | undefined;
 }
 
@@ -985,12 +1090,16 @@ export interface HttpTarget {
   type: "http";
   /** An absolute http or https URL without a user name, password or fragment. The path and query are sent unchanged. */
   url: string;
+  /** GET and DELETE send no body, so they cannot be combined with a payload or `body`. */
   method?: "DELETE" | "GET" | "PATCH" | "POST" | "PUT" | undefined;
-  /** Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret. */
+  /**
+   * Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret, which needs an https URL. You cannot
+   * set the headers that HTTP itself controls, `Idempotency-Key`, `traceparent`, `tracestate`, `webhook-…` or `Wheelsched-…`.
+   */
   headers?: Record<string, string | SecretHeader> | undefined;
   /** Text to send as the request body, in UTF-8, instead of a payload. It has a payload's size limit. */
   body?: string | undefined;
-  /** An alias for the job's `timeoutS`. */
+  /** An alias for the job's `timeoutS`. If both are given, they must be equal. */
   timeoutS?: number | undefined;
   /** Additional 4xx statuses to retry. */
   retryOn?: ReadonlyArray<number> | undefined;
@@ -1001,12 +1110,16 @@ export interface HttpTargetOutput {
   type: "http";
   /** An absolute http or https URL without a user name, password or fragment. The path and query are sent unchanged. */
   url: string;
+  /** GET and DELETE send no body, so they cannot be combined with a payload or `body`. */
   method?: "DELETE" | "GET" | "PATCH" | "POST" | "PUT";
-  /** Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret. */
+  /**
+   * Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret, which needs an https URL. You cannot
+   * set the headers that HTTP itself controls, `Idempotency-Key`, `traceparent`, `tracestate`, `webhook-…` or `Wheelsched-…`.
+   */
   headers?: Record<string, string | SecretHeaderOutput>;
   /** Text to send as the request body, in UTF-8, instead of a payload. It has a payload's size limit. */
   body?: string;
-  /** An alias for the job's `timeoutS`. */
+  /** An alias for the job's `timeoutS`. If both are given, they must be equal. */
   timeoutS?: number;
   /** Additional 4xx statuses to retry. */
   retryOn?: Array<number>;
@@ -1027,13 +1140,17 @@ export interface IntervalInfo {
   to: string;
 }
 
+/**
+ * A job. Its definition is shown with the defaults filled in, but a `retry` or `timeoutS` that was not given may change when the job
+ * is claimed.
+ */
 export interface Job {
   jobId: string;
   queue: string;
   status: "CANCELLED" | "CANCEL_REQUESTED" | "DEAD" | "QUEUED" | "RETRYING" | "RUNNING" | "SCHEDULED" | "SKIPPED" | "SUCCEEDED";
   /** An RFC 3339 timestamp with an offset or Z. */
   runAt: string;
-  /** An RFC 3339 timestamp with an offset or Z. */
+  /** When the job becomes due. */
   fireAt: string;
   timing: PreciseOutput | FlexibleOutput;
   priority: "bulk" | "critical" | "default";
@@ -1041,7 +1158,7 @@ export interface Job {
   /** Any JSON value. It is returned byte for byte. */
   payload?: unknown;
   payloadRef?: string;
-  /** With `view=preview`: the start of the payload's JSON text. */
+  /** With `view=preview`: the first 200 bytes of the payload's JSON text, unless it is null or hidden. */
   payloadPreview?: string;
   retry: RetryInfo;
   timeoutS: number;
@@ -1049,7 +1166,9 @@ export interface Job {
   retentionS?: number;
   deadRetentionS?: number;
   labels: Record<string, string>;
+  /** Starts at 1, and grows with every change. Becoming due is not a change. */
   version: number;
+  /** The current attempt's number, or 0 before the first. */
   attempt: number;
   /** The attempts before the job's last redrive. It is absent if 0. */
   attemptBase?: number;
@@ -1075,7 +1194,10 @@ export interface Job {
   worker?: string;
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown;
-  /** The bytes of a result that is a blob. Download it, because `result` is only a placeholder. */
+  /**
+   * The bytes of a result that is a blob. Download it, because `result` is only a placeholder. A `lastError` of the type
+   * `ResultRefused` says so too.
+   */
   resultSize?: number;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown;
@@ -1088,7 +1210,9 @@ export interface Job {
   trigger?: "backfill" | "catch_up" | "manual" | "on_time";
   /** The intended local time, if a DST transition skipped it: 2026-03-08T02:30. */
   scheduledLocal?: string;
+  /** For a flow's task: the flow's `jobId`. */
   flowRun?: string;
+  /** For a flow's task: its name. */
   flowTask?: string;
   /** A flow's tasks. Omitted in lists and batches. */
   tasks?: Record<string, FlowTaskInfo>;
@@ -1105,12 +1229,13 @@ export interface Job {
 
 export interface JobBatch {
   jobs: ReadonlyArray<BatchJob>;
-  /** Spread the jobs over a window of this many seconds, by job id. */
+  /** Spread the jobs over a window of this many seconds, by job id, or by job key under `orderedKeys`. */
   spreadS?: number | undefined;
 }
 
 export interface JobCreate {
   timing?: Precise | Flexible | undefined;
+  /** The order in which jobs are claimed within a queue. The default is `default`. */
   priority?: "bulk" | "critical" | "default" | undefined;
   target?: TaskTarget | HttpTarget | undefined;
   /** Any JSON value. It is returned byte for byte. */
@@ -1118,9 +1243,12 @@ export interface JobCreate {
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
   retry?: Retry | undefined;
-  /** How long one attempt may run, in seconds. */
+  /** How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands for no limit. */
   timeoutS?: number | undefined;
-  /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
+  /**
+   * The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. The first claim meets the deadline, even
+   * if it is later released.
+   */
   startDeadlineS?: number | undefined;
   /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
   retentionS?: number | undefined;
@@ -1132,21 +1260,34 @@ export interface JobCreate {
   queue: string;
   /** Makes the job a flow of named tasks, up to 256 KiB in total. Cannot be combined with target, retry, timeout_s or start_deadline_s. */
   tasks?: Record<string, FlowTask> | undefined;
-  /** An RFC 3339 timestamp with an offset or Z. */
+  /**
+   * When to run. The default is now. A time in the past is due at once, and `fireAt` is then the time of acceptance. Cannot be
+   * combined with `delayS`. A time before 1970 may be rejected.
+   */
   runAt?: Date | string | undefined;
   /** Seconds to wait after the request is accepted. */
   delayS?: number | undefined;
-  /** When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. */
+  /**
+   * When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. `fireAt` is then what it
+   * would have been, even if that has passed, except under `orderedKeys`. It is not allowed on a parent, and is not compared for an
+   * idempotency key.
+   */
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
   /** What to do if an unfinished job of this task has this `jobKey`. Default: `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
-  /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
+  /**
+   * With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. Jobs that have already run
+   * do not count. If that time has passed, it is still the new job's `fireAt`. Send it with every request.
+   */
   maxDelayS?: number | undefined;
-  /** Makes the job a child of the job with this id, which must be waiting for children. */
+  /**
+   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue, and cannot have a
+   * `jobKey`. Its idempotency key is scoped to its parent.
+   */
   parent?: string | undefined;
-  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. */
+  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. A parent cannot be a flow. */
   waitForChildren?: boolean | undefined;
   /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
   closeWithinS?: number | undefined;
@@ -1203,6 +1344,11 @@ export interface JobPage {
   search?: SearchProgress;
 }
 
+/**
+ * Changes to a job. Within `retry`, only the given fields change, with three exceptions. `delaysS` replaces the whole policy. A
+ * backoff or `factor` removes `delaysS`. Turning off `jitter` removes a `maxBackoffS` that has the default value, unless you send it
+ * again.
+ */
 export interface JobPatch {
   /** An RFC 3339 timestamp with an offset or Z. */
   runAt?: Date | string | undefined;
@@ -1221,7 +1367,7 @@ export interface JobPatch {
   retentionS?: number | undefined;
   /** How long the job is kept as a dead letter. The default is 90 days, or its queue's retention if that is longer. */
   deadRetentionS?: number | undefined;
-  /** Up to 16 string pairs. Names have 1 to 63 characters, and values up to 255. */
+  /** Replaces the labels, except `task` and those that start with `wheelsched.` or `django.`. */
   labels?: Record<string, string> | undefined;
 }
 
@@ -1235,6 +1381,7 @@ export interface JobResults {
   results: Array<JobResult>;
 }
 
+/** The numbers of unfinished and dead jobs. `ready` counts the QUEUED ones. */
 export interface JobSums {
   scheduled: number;
   ready: number;
@@ -1246,6 +1393,7 @@ export interface JobSums {
 /** The definition of a job, without the time at which it runs. */
 export interface JobTemplate {
   timing?: Precise | Flexible | undefined;
+  /** The order in which jobs are claimed within a queue. The default is `default`. */
   priority?: "bulk" | "critical" | "default" | undefined;
   target?: TaskTarget | HttpTarget | undefined;
   /** Any JSON value. It is returned byte for byte. */
@@ -1253,9 +1401,12 @@ export interface JobTemplate {
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
   retry?: Retry | undefined;
-  /** How long one attempt may run, in seconds. */
+  /** How long one attempt may run, in seconds. The default is 3,600, or 30 for a callback. The maximum stands for no limit. */
   timeoutS?: number | undefined;
-  /** The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. */
+  /**
+   * The job is SKIPPED if its first attempt has not started this many seconds after `fireAt`. The first claim meets the deadline, even
+   * if it is later released.
+   */
   startDeadlineS?: number | undefined;
   /** How long the job is kept after it has succeeded, or was cancelled or skipped. The default is its queue's retention. */
   retentionS?: number | undefined;
@@ -1313,6 +1464,7 @@ export interface LatenessByTiming {
   flexible: LatenessInfo;
 }
 
+/** How late the latest first attempts of the last five minutes started. */
 export interface LatenessInfo {
   p50S: number | null;
   p99S: number | null;
@@ -1437,12 +1589,12 @@ export interface PauseRequest {
   note?: string | undefined;
 }
 
-/** The job is due exactly at `runAt`. */
+/** The job is due exactly at `runAt`. This is the default timing. */
 export interface Precise {
   class: "precise";
 }
 
-/** The job is due exactly at `runAt`. */
+/** The job is due exactly at `runAt`. This is the default timing. */
 export interface PreciseOutput {
   class: "precise";
 }
@@ -1514,7 +1666,10 @@ export interface Queue {
   lastClaimAt: string | null;
   /** Attempts started per second over the last minute. */
   startsPerS: number;
-  /** The time to drain the QUEUED jobs at the current start rate. */
+  /**
+   * The time to drain the QUEUED jobs at the current start rate. It is null if none are starting, or if a circuit breaker holds some
+   * back.
+   */
   emptyInS: number | null;
   trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
   /** With `late`: what the late jobs wait for. */
@@ -1541,7 +1696,10 @@ export interface QueuePage {
   nextCursor: string | null;
 }
 
-/** Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default. */
+/**
+ * Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default.
+ * `retry.delays_s` replaces the whole policy, and a backoff or `factor` removes `delaysS`.
+ */
 export interface QueuePatch {
   /** How many jobs may run at once, across all workers. */
   maxConcurrency?: number | null | undefined;
@@ -1679,29 +1837,43 @@ export interface ReleaseInfo {
 export interface ReleaseRequest {
   /** Snooze the job for this many seconds. */
   delayS?: number | undefined;
-  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
+  /**
+   * Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. They are durable before the response. After a
+   * timeout or an expired lease they are still stored until the job's next claim, although the response is 409. They are dropped while
+   * the tenant is at `maxStoredBytes`.
+   */
   log?: ReadonlyArray<LogLine> | undefined;
-  /** With `delayS`: why the worker cannot read the job. */
+  /** With `delayS`: why the worker cannot read the job. It lacks the codec or key, or cannot download the blob for now. */
   reason?: "payload-unavailable" | "undecodable" | undefined;
 }
 
-/** The retry policy. A delay is taken from `delaysS`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1)). */
+/**
+ * The retry policy. The delay after failure n is entry n of `delaysS`, or else `min(max_backoff_s, initial_backoff_s * factor^(n -
+ * 1))`. It counts from the end of the attempt. With `delaysS`, `factor` or `jitter`, a redrive starts again at the first delay. A
+ * job's policy never takes fields from its queue's.
+ */
 export interface Retry {
+  /** The default is 6. With `forS`, only 1,000,000 may be sent, which is what responses show. */
   maxAttempts?: number | undefined;
+  /** The first delay. The default is 10. */
   initialBackoffS?: number | undefined;
+  /** The longest delay. The default is 600, or `initialBackoffS` if that is longer. */
   maxBackoffS?: number | undefined;
-  /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
+  /**
+   * Retry for this long after the first attempt starts, instead of `maxAttempts`. A later failure makes the job DEAD, unless it is the
+   * first. A random backoff ends with the period, but an exact delay or `retryAfterS` is not shortened. A redrive starts a new period.
+   */
   forS?: number | undefined;
   /**
    * The exact delay before each retry. The job gets one attempt more than the list has delays, unless `maxAttempts` or `forS` is
    * given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.
    */
   delaysS?: ReadonlyArray<number> | undefined;
-  /** How much the delay grows with each retry. The default is 2. */
+  /** How much the delay grows with each retry, with up to three decimal places. The default is 2. */
   factor?: number | undefined;
   /**
    * Wait for a random time between 0 and the delay. The default is true, or false with `delaysS`. If it is false, `maxBackoffS` has no
-   * default.
+   * default, and a delay stops growing at 366 days.
    */
   jitter?: boolean | undefined;
 }
@@ -1719,23 +1891,33 @@ export interface RetryInfo {
   jitter?: boolean;
 }
 
-/** The retry policy. A delay is taken from `delaysS`, or is min(max_backoff_s, initial_backoff_s * factor^(attempt - 1)). */
+/**
+ * The retry policy. The delay after failure n is entry n of `delaysS`, or else `min(max_backoff_s, initial_backoff_s * factor^(n -
+ * 1))`. It counts from the end of the attempt. With `delaysS`, `factor` or `jitter`, a redrive starts again at the first delay. A
+ * job's policy never takes fields from its queue's.
+ */
 export interface RetryOutput {
+  /** The default is 6. With `forS`, only 1,000,000 may be sent, which is what responses show. */
   maxAttempts?: number;
+  /** The first delay. The default is 10. */
   initialBackoffS?: number;
+  /** The longest delay. The default is 600, or `initialBackoffS` if that is longer. */
   maxBackoffS?: number;
-  /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
+  /**
+   * Retry for this long after the first attempt starts, instead of `maxAttempts`. A later failure makes the job DEAD, unless it is the
+   * first. A random backoff ends with the period, but an exact delay or `retryAfterS` is not shortened. A redrive starts a new period.
+   */
   forS?: number;
   /**
    * The exact delay before each retry. The job gets one attempt more than the list has delays, unless `maxAttempts` or `forS` is
    * given, and then the last delay repeats. Cannot be combined with the backoffs or `factor`.
    */
   delaysS?: Array<number>;
-  /** How much the delay grows with each retry. The default is 2. */
+  /** How much the delay grows with each retry, with up to three decimal places. The default is 2. */
   factor?: number;
   /**
    * Wait for a random time between 0 and the delay. The default is true, or false with `delaysS`. If it is false, `maxBackoffS` has no
-   * default.
+   * default, and a delay stops growing at 366 days.
    */
   jitter?: boolean;
 }
@@ -1830,17 +2012,24 @@ export interface ScheduleCreate {
   timeZone?: string | null | undefined;
   /** Elapsed seconds between runs. Cannot be combined with cron or time_zone. */
   everyS?: number | null | undefined;
-  /** The time from which `everyS` is counted. The default is when `everyS` was set. */
+  /** The time from which `everyS` is counted. The default is `startAt`, or else when `everyS` was set. */
   anchorAt?: Date | string | null | undefined;
-  /** Delays every run by a stable offset below this many seconds, hashed from the name. */
+  /**
+   * Delays every run by a stable offset below this many seconds, hashed from the name. `fireAt` includes the offset, and
+   * `scheduledFor` and `nextRuns` do not.
+   */
   jitterS?: number | null | undefined;
   missedRuns?: MissedRuns | null | undefined;
+  /** What an occurrence does while an earlier run is unfinished. */
   overlap?: "allow" | "buffer_one" | "forbid" | "replace" | null | undefined;
-  /** The most runs that may be in progress at once. There is no limit by default. */
+  /**
+   * The most runs that may be in progress at once. There is no limit by default. Further runs stay QUEUED, and further flows
+   * SCHEDULED.
+   */
   maxConcurrency?: number | null | undefined;
   /** Nothing runs before this time. */
   startAt?: Date | string | null | undefined;
-  /** Nothing runs at or after this time. */
+  /** No run is scheduled at or after this time. With jitter or a start window, the last run may still start later. */
   endAt?: Date | string | null | undefined;
   /** Dates without runs, such as 2027-12-25, in `timeZone` (UTC for `everyS`). */
   skipDates?: ReadonlyArray<string> | null | undefined;
@@ -1871,17 +2060,24 @@ export interface SchedulePatch {
   timeZone?: string | null | undefined;
   /** Elapsed seconds between runs. Cannot be combined with cron or time_zone. */
   everyS?: number | null | undefined;
-  /** The time from which `everyS` is counted. The default is when `everyS` was set. */
+  /** The time from which `everyS` is counted. The default is `startAt`, or else when `everyS` was set. */
   anchorAt?: Date | string | null | undefined;
-  /** Delays every run by a stable offset below this many seconds, hashed from the name. */
+  /**
+   * Delays every run by a stable offset below this many seconds, hashed from the name. `fireAt` includes the offset, and
+   * `scheduledFor` and `nextRuns` do not.
+   */
   jitterS?: number | null | undefined;
   missedRuns?: MissedRuns | null | undefined;
+  /** What an occurrence does while an earlier run is unfinished. */
   overlap?: "allow" | "buffer_one" | "forbid" | "replace" | null | undefined;
-  /** The most runs that may be in progress at once. There is no limit by default. */
+  /**
+   * The most runs that may be in progress at once. There is no limit by default. Further runs stay QUEUED, and further flows
+   * SCHEDULED.
+   */
   maxConcurrency?: number | null | undefined;
   /** Nothing runs before this time. */
   startAt?: Date | string | null | undefined;
-  /** Nothing runs at or after this time. */
+  /** No run is scheduled at or after this time. With jitter or a start window, the last run may still start later. */
   endAt?: Date | string | null | undefined;
   /** Dates without runs, such as 2027-12-25, in `timeZone` (UTC for `everyS`). */
   skipDates?: ReadonlyArray<string> | null | undefined;
@@ -1901,17 +2097,24 @@ export interface SchedulePreview {
   timeZone?: string | null | undefined;
   /** Elapsed seconds between runs. Cannot be combined with cron or time_zone. */
   everyS?: number | null | undefined;
-  /** The time from which `everyS` is counted. The default is when `everyS` was set. */
+  /** The time from which `everyS` is counted. The default is `startAt`, or else when `everyS` was set. */
   anchorAt?: Date | string | null | undefined;
-  /** Delays every run by a stable offset below this many seconds, hashed from the name. */
+  /**
+   * Delays every run by a stable offset below this many seconds, hashed from the name. `fireAt` includes the offset, and
+   * `scheduledFor` and `nextRuns` do not.
+   */
   jitterS?: number | null | undefined;
   missedRuns?: MissedRuns | null | undefined;
+  /** What an occurrence does while an earlier run is unfinished. */
   overlap?: "allow" | "buffer_one" | "forbid" | "replace" | null | undefined;
-  /** The most runs that may be in progress at once. There is no limit by default. */
+  /**
+   * The most runs that may be in progress at once. There is no limit by default. Further runs stay QUEUED, and further flows
+   * SCHEDULED.
+   */
   maxConcurrency?: number | null | undefined;
   /** Nothing runs before this time. */
   startAt?: Date | string | null | undefined;
-  /** Nothing runs at or after this time. */
+  /** No run is scheduled at or after this time. With jitter or a start window, the last run may still start later. */
   endAt?: Date | string | null | undefined;
   /** Dates without runs, such as 2027-12-25, in `timeZone` (UTC for `everyS`). */
   skipDates?: ReadonlyArray<string> | null | undefined;
@@ -1935,17 +2138,24 @@ export interface SchedulePut {
   timeZone?: string | null | undefined;
   /** Elapsed seconds between runs. Cannot be combined with cron or time_zone. */
   everyS?: number | null | undefined;
-  /** The time from which `everyS` is counted. The default is when `everyS` was set. */
+  /** The time from which `everyS` is counted. The default is `startAt`, or else when `everyS` was set. */
   anchorAt?: Date | string | null | undefined;
-  /** Delays every run by a stable offset below this many seconds, hashed from the name. */
+  /**
+   * Delays every run by a stable offset below this many seconds, hashed from the name. `fireAt` includes the offset, and
+   * `scheduledFor` and `nextRuns` do not.
+   */
   jitterS?: number | null | undefined;
   missedRuns?: MissedRuns | null | undefined;
+  /** What an occurrence does while an earlier run is unfinished. */
   overlap?: "allow" | "buffer_one" | "forbid" | "replace" | null | undefined;
-  /** The most runs that may be in progress at once. There is no limit by default. */
+  /**
+   * The most runs that may be in progress at once. There is no limit by default. Further runs stay QUEUED, and further flows
+   * SCHEDULED.
+   */
   maxConcurrency?: number | null | undefined;
   /** Nothing runs before this time. */
   startAt?: Date | string | null | undefined;
-  /** Nothing runs at or after this time. */
+  /** No run is scheduled at or after this time. With jitter or a start window, the last run may still start later. */
   endAt?: Date | string | null | undefined;
   /** Dates without runs, such as 2027-12-25, in `timeZone` (UTC for `everyS`). */
   skipDates?: ReadonlyArray<string> | null | undefined;
@@ -2062,7 +2272,10 @@ export interface SinkPut {
   url: string;
   types?: ReadonlyArray<"cancel_requested" | "cancelled" | "changed" | "created" | "dead" | "redriven" | "released" | "removed" | "retrying" | "running" | "skipped" | "succeeded" | "trouble"> | null | undefined;
   queues?: ReadonlyArray<string> | null | undefined;
-  /** Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret. */
+  /**
+   * Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret, which needs an https URL. You cannot
+   * set the headers that HTTP itself controls, `Idempotency-Key`, `traceparent`, `tracestate`, `webhook-…` or `Wheelsched-…`.
+   */
   headers?: Record<string, string | SecretHeader> | undefined;
   batchMax?: number | undefined;
 }
@@ -2140,12 +2353,12 @@ export interface TaskSummary {
   lastEndedAt: string | null;
 }
 
-/** A worker claims and runs the job. */
+/** A worker claims and runs the job. This is the default target. */
 export interface TaskTarget {
   type: "task";
 }
 
-/** A worker claims and runs the job. */
+/** A worker claims and runs the job. This is the default target. */
 export interface TaskTargetOutput {
   type: "task";
 }
@@ -2241,10 +2454,11 @@ export interface TenantUsage {
  * Only a caller with a cluster token may do that.
  */
 export interface TokenCreate {
-  /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
+  /** A label for people. */
   name: string;
+  /** Only a cluster token can have `monitor`. */
   scopes: ReadonlyArray<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
-  /** Restricts the token to these queues. Each name may end in `*`. */
+  /** Restricts the token to these queues. Each name may end in `*`. Cannot be combined with `admin`. */
   queues?: ReadonlyArray<string> | null | undefined;
   /** A future RFC 3339 timestamp with an offset or Z. By default the token never expires. */
   expiresAt?: Date | string | null | undefined;
@@ -2379,9 +2593,9 @@ export interface WorkerInfo {
   queues: Array<string>;
   /** The number of jobs that are leased to it. */
   running: number;
-  /** The most jobs that it runs at once, if its claims say so. */
+  /** The most jobs that it runs at once, from the `Wheelsched-Worker-Slots` header of its latest claim. */
   slots: number | null;
-  /** An RFC 3339 timestamp with an offset or Z. */
+  /** When its last claim or heartbeat arrived. A failover or restart counts as a heartbeat. */
   lastSeenAt: string;
   /** True if it has said that it stopped, and has not claimed since. */
   isStopped?: boolean;
