@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from codegen.http_reference import CLUSTER_LEVELS, required_token
 from codegen.regions import GeneratedFiles, markdown_file, markdown_table
-from wheelsched.api.routes import ROUTES, Route
+from wheelsched.api.routes import ROUTES
 from wheelsched.core.errors import BY_CODE
-from wheelsched.model.tenants import Scope, scope_name
-from wheelsched.services.tenants.auth import RouteAccessLevel
-
-_CLUSTER_LEVELS = (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE)
 
 
 def files() -> GeneratedFiles:
@@ -26,13 +23,6 @@ def _error_table() -> str:
 
 def _scope_table() -> str:
     endpoints = defaultdict(list)
-    for route in sorted(ROUTES, key=lambda route: (route.level in _CLUSTER_LEVELS, route.scope is not None, route.scope or 0)):
-        endpoints[_required_token(route)].append(f"`{route.method} {route.path}`")
+    for route in sorted(ROUTES, key=lambda route: (route.level in CLUSTER_LEVELS, route.scope is not None, route.scope or 0)):
+        endpoints[required_token(route)].append(f"`{route.method} {route.path}`")
     return markdown_table(["scope", "endpoints"], [[token, ", ".join(names)] for token, names in endpoints.items()])
-
-
-def _required_token(route: Route) -> str:
-    if route.scope is None:
-        return "none"
-    name = "any" if route.scope == Scope.ANY else f"`{scope_name(route.scope)}`"
-    return f"{name}, cluster token" if route.level in _CLUSTER_LEVELS else name

@@ -23,11 +23,26 @@ def python_sources() -> GeneratedFiles:
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import api_tables, attempt_outcomes, imported_fields, job_states, limits, metrics, problems, settings
+    from codegen import (
+        api_tables,
+        attempt_outcomes,
+        command_reference,
+        http_reference,
+        imported_fields,
+        job_states,
+        limits,
+        metrics,
+        node_settings,
+        problems,
+        settings,
+    )
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
     yield from api_tables.files()
+    yield from http_reference.files()
+    yield from command_reference.files()
+    yield from node_settings.files()
     yield from attempt_outcomes.files()
     yield from imported_fields.files()
     yield from job_states.files()

@@ -1,7 +1,7 @@
 """`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
 
 The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and the
-lists in docs/README.md are the navigation. The lists of endpoints, commands, settings and metrics exist only in the site.
+lists in docs/README.md are the navigation.
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ import shutil
 import sys
 from pathlib import Path
 
-import draw_metrics
-import draw_reference
 from pygments.lexers.special import TextLexer
 from sphinx.cmd.build import build_main
 from sphinx.highlighting import lexers
@@ -38,12 +36,11 @@ SETTINGS = {
 }
 
 
-def navigation(index: str, generated: list[str]) -> str:
+def navigation(index: str) -> str:
     groups = {"The manual": ["Index <docs/README>"]}
     for section in index.split("\n## ")[1:]:
         links = re.findall(r"^- \[(.*?)\]\((.*?)\.md\)", section, re.MULTILINE)
         groups[section.partition("\n")[0]] = [f"{title} <{posixpath.normpath(f'docs/{page}')}>" for title, page in links]
-    groups["Reference"] += generated
     return "".join(toctree(pages, f":caption: {caption}") for caption, pages in groups.items())
 
 
@@ -57,14 +54,12 @@ def gather() -> None:
     shutil.copytree(ROOT / "examples", SOURCE / "examples", ignore=shutil.ignore_patterns("__pycache__"))
     for page in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         shutil.copy(ROOT / page, SOURCE)
-    generated = {f"docs/reference/{name}": text for name, text in draw_reference.pages().items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     added = {
-        "index": readme + navigation((ROOT / "docs/README.md").read_text(encoding="utf-8"), list(generated)),
+        "index": readme + navigation((ROOT / "docs/README.md").read_text(encoding="utf-8")),
         "docs/architecture": toctree(["contributing/decisions/*"], ":glob:"),
-        "docs/reference/metrics": draw_metrics.drawn(),
     }
-    for name, text in (generated | added).items():
+    for name, text in added.items():
         with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
             page.write(text)
     (SOURCE / "conf.py").write_text("".join(f"{name} = {value!r}\n" for name, value in SETTINGS.items()))

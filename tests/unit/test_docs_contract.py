@@ -1,21 +1,17 @@
-"""The HTTP contract as a page, `docs/reference/http.md`, against the calls, fields and errors that a node has."""
+"""The HTTP contract as a page, `docs/reference/http.md`, against the errors and scopes that a node has."""
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from pathlib import Path
-from typing import Any
 
-from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES
 from wheelsched.core.errors import BY_CODE
 from wheelsched.model.tenants import scope_name
 from wheelsched.services.tenants.auth import RouteAccessLevel
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/http.md").read_text(encoding="utf-8")
-DOCUMENT: dict[str, Any] = json.loads(openapi.document())
 
 
 def without_names(path: str) -> str:
@@ -25,37 +21,6 @@ def without_names(path: str) -> str:
 
 def calls_on(page: str) -> set[str]:
     return {f"{method} {without_names(path)}" for method, path in re.findall(r"`(GET|POST|PUT|PATCH|DELETE) (/[^`\s?]*)", page)}
-
-
-def calls_of_a_node() -> set[str]:
-    return {f"{method.upper()} {without_names(path)}" for path, methods in DOCUMENT["paths"].items() for method in methods}
-
-
-def fields_of(schema: Any) -> set[str]:
-    """Names of all members of a body, those of what it refers to included."""
-    match schema:
-        case {"$ref": str(reference)}:
-            return fields_of(DOCUMENT["components"]["schemas"][reference.rpartition("/")[2]])
-        case dict():
-            return set(schema.get("properties", ())).union(*(fields_of(value) for value in schema.values()))
-        case list():
-            return set().union(*(fields_of(value) for value in schema))
-    return set()
-
-
-def test_the_page_and_a_node_have_the_same_calls() -> None:
-    without_scopes = re.sub(r"(?s)BEGIN GENERATED scopes.*?END GENERATED", "", PAGE)
-    assert calls_on(without_scopes) == calls_of_a_node()
-
-
-def test_the_page_names_all_that_a_caller_may_send() -> None:
-    operations = [operation for methods in DOCUMENT["paths"].values() for operation in methods.values()]
-    sent = set().union(*(fields_of(operation.get("requestBody")) for operation in operations))
-    sent |= {parameter["name"] for operation in operations for parameter in operation.get("parameters", ()) if parameter["in"] == "query"}
-    assert sent
-    code = re.findall(r"`[^`]+`", re.sub(r"(?s)```.*?```", "", PAGE))
-    missing = sent - set(re.findall(r"\w+", " ".join(code)))
-    assert not missing
 
 
 def test_the_page_names_every_error() -> None:

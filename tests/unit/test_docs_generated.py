@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 import tomllib
 from pathlib import Path
 from xml.etree import ElementTree
@@ -13,7 +12,7 @@ import pytest
 
 from wheelsched import __version__
 from wheelsched.api.routes import ROUTES
-from wheelsched.cli.main import cli
+from wheelsched.cli.main import COMMANDS, cli
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.states import LEGAL, MOVES, Status
 from wheelsched.runtime.config import KEYS
@@ -33,7 +32,7 @@ def test_the_diagram_of_a_job_shows_only_legal_moves() -> None:
     assert arrows and {tuple(Status[name] for name in arrow.attrib["id"].split("-")) for arrow in arrows} <= LEGAL
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_settings_named_in_pages_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     sections = "|".join(sorted({name.split(".")[0] for name in KEYS}))
@@ -41,10 +40,13 @@ def test_settings_named_in_pages_exist(page: Path) -> None:
     assert named <= {*KEYS, *(name.rpartition(".")[0] for name in KEYS)}
 
 
-def test_the_references_of_the_site_can_be_generated() -> None:
-    """Building the whole site is too slow for CI. This step of it fails if a request model lacks an example."""
-    pages = runpy.run_path(str(ROOT / "docs/draw_reference.py"))["pages"]()
-    assert not [route.path for route in ROUTES if route.path.startswith("/v1/") and f"`{route.method} {route.path}`" not in pages["calls"]]
+def test_the_generated_references_have_every_endpoint_command_and_setting() -> None:
+    http, commands, settings = (
+        (ROOT / f"docs/reference/{name}.md").read_text(encoding="utf-8") for name in ("http", "commands", "settings")
+    )
+    assert not [route.path for route in ROUTES if f"\n### `{route.method} {route.path}`\n" not in http]
+    assert not [name for name in COMMANDS if f"\n## wheelsched {name}\n" not in commands]
+    assert not [name for name in KEYS if f"\n| `{name}` |" not in settings]
 
 
 def test_commands_in_pages_exist() -> None:
