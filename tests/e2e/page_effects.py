@@ -24,7 +24,7 @@ PATIENCE_S = 120
 # Maps a page's path below docs/, without its suffix, to its check.
 EFFECTS = {}
 # These pages' recipes need faults or a virtual clock, so the tests in tests/integration/recipes check them.
-WITH_RECIPE_TESTS = ("guarantees", "queues", "retries", "steps")
+WITH_RECIPE_TESTS = ("start/guarantees", "guides/queues", "start/retries", "guides/steps")
 
 
 def effect_of(page):
@@ -65,7 +65,7 @@ def rows_of(database, table):
         return connection.execute(f"SELECT * FROM {table}").fetchall()
 
 
-@effect_of("api")
+@effect_of("reference/http")
 def check_api(reader, client):
     done, cancelled = jobs_in(client, "letters")
     assert (done.payload, done.status, done.result) == ({"to": "ada"}, "SUCCEEDED", "sent")

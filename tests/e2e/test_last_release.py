@@ -16,7 +16,7 @@ from tests.harness import pages
 from tests.harness.celery_workers import Shop, broker_url, get, wait_for
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from tests.harness.typescript import SDK, need_node, run
-from tests.public.documented import describe_guides
+from tests.public.documented import user_pages
 from tests.public.record import recording
 from tests.public.upgrade_steps import has_upgrade_step
 from wheelsched.client import Client
@@ -26,15 +26,25 @@ pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 RELEASE = RELEASES[-1]
 
 
+def examples_of(*paths):
+    """Return the blocks that these pages run. A block of JSON only shows a response."""
+    return {(block.language, block.text, block.remark) for path in paths for block in pages.blocks_of(path) if block.language != "json"}
+
+
 def guides_to_run():
-    """Return the README, and the guides whose examples have changed. `test_pages.py` runs the others, because today's manual has them."""
-    changed = {page for page, _ in recording()["guides"].items() - describe_guides().items()}
+    """Return the README, and each guide with an example that today's manual lacks. `test_pages.py` runs the others, on whatever page."""
+    try:
+        tree = release_tree(RELEASE)
+    except pytest.skip.Exception:
+        return ["README.md"]  # Its test then reports why the release is missing.
+    todays = examples_of(*user_pages())
+    changed = {page for page in recording()["guides"] if not examples_of(tree / page) <= todays}
     return [page for page in sorted({"README.md", *changed}) if not has_upgrade_step(page)]
 
 
 @pytest.mark.parametrize("page", guides_to_run())
 def test_its_guide_runs_on_todays_code(page, tmp_path, monkeypatch):
-    """If a guide must break, give its path in backticks, such as `docs/guides/jobs.md`, in the changelog's upgrade step."""
+    """If a guide must break, give its path in that release in backticks in the changelog's upgrade step."""
     tree = release_tree(RELEASE)
     effects = runpy.run_path(str(tree / "tests/e2e/page_effects.py"))["EFFECTS"]
     monkeypatch.setattr(pages, "ROOT", tree)  # The reader gets that release's conf/.

@@ -20,8 +20,13 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("bullmq", "crontab", "frameworks", "security", "typescript")
-PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
+WITH_OWN_TEST = ("switch/bullmq", "switch/crontab", "guides/frameworks", "operate/security", "guides/typescript")
+# Each page that has blocks to run, by its path below docs/ without the suffix.
+WITH_BLOCKS = {
+    page.relative_to(ROOT / "docs").with_suffix("").as_posix(): page
+    for page in sorted((ROOT / "docs").rglob("*.md"))
+    if any(blocks_of(page))
+}
 
 # In a process of its own, because Sentry patches many libraries. Its transport prints events instead of sending them.
 SENTRY_PROGRAM = """
@@ -48,14 +53,18 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
         yield reader
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_every_block_works_where_it_stands(reader: Reader, page: Path) -> None:
-    reader.follow(page)
-    name = page.relative_to(ROOT / "docs").with_suffix("").as_posix()
+@pytest.mark.parametrize("name", [name for name in WITH_BLOCKS if name not in WITH_OWN_TEST], ids=lambda name: Path(name).name)
+def test_every_block_works_where_it_stands(reader: Reader, name: str) -> None:
+    reader.follow(page := WITH_BLOCKS[name])
     if name not in WITH_RECIPE_TESTS and any(block.language in ("sh", "python") for block in blocks_of(page)):
         assert name in EFFECTS, "add a check of this page's examples to tests/e2e/page_effects.py"
         with Client(reader.url) as client:
             EFFECTS[name](reader, client)
+
+
+def test_every_check_and_exception_names_a_page_with_examples() -> None:
+    """Otherwise a page could move or lose its examples, and its check would silently stop running."""
+    assert not {*EFFECTS, *WITH_RECIPE_TESTS, *WITH_OWN_TEST} - WITH_BLOCKS.keys()
 
 
 def test_a_block_is_not_run_if_it_is_marked(tmp_path: Path) -> None:

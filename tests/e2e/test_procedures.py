@@ -1,4 +1,4 @@
-"""The operator's procedures in cluster.md, regions.md, storage.md and security.md, with real processes under load."""
+"""The operator's procedures for clusters, regions, storage and security in docs/operate/, with real processes under load."""
 
 from __future__ import annotations
 

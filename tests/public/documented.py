@@ -5,8 +5,8 @@ code on a page for users. Settings, metrics, the chart's values and Django's opt
 of the outbox has its table, so these are kept whole.
 """
 
-import hashlib
 import re
+from itertools import chain
 from pathlib import Path
 
 from tests.harness.pages import all_blocks_of, blocks_of
@@ -22,16 +22,15 @@ FOLDERS = ("start", "guides", "switch", "operate", "reference")
 
 
 def user_pages():
-    return [ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *(page for name in FOLDERS for page in ROOT.glob(f"docs/{name}/*.md"))])]
-
-
-def digest_of_examples(page):
-    return hashlib.sha256(repr([block[1:] for block in blocks_of(page)]).encode()).hexdigest()[:16]
+    by_folder = [sorted(ROOT.glob(f"docs/{name}/*.md")) for name in (".", *FOLDERS)]
+    assert all(by_folder), "a folder of the manual has moved"
+    return [ROOT / "README.md", *chain(*by_folder)]
 
 
 def describe_guides():
+    """List the pages whose examples `tests/e2e/test_last_release.py` can run."""
     pages = [page for page in user_pages() if page.stem not in WITH_OWN_RUNNER and any(blocks_of(page))]
-    return {page.relative_to(ROOT).as_posix(): digest_of_examples(page) for page in pages}
+    return {page.relative_to(ROOT).as_posix(): "" for page in pages}
 
 
 def code_in(text):
@@ -43,7 +42,7 @@ def words_in(code):
 
 
 def documented(surface, hidden):
-    """Return the documented part of `surface`. `hidden` has the commands, and the pairs of command and flag, that `--help` omits."""
+    """Return the documented part of what `describe` returns. `hidden` has the commands, and pairs of command and flag, not in `--help`."""
     code = "\n".join(code_in(page.read_text(encoding="utf-8")) for page in user_pages())
     words = words_in(code)
 
@@ -71,7 +70,6 @@ def documented(surface, hidden):
             name: fields(route) for name, route in surface["routes"].items() if words.issuperset(words_in(re.sub("{.*?}", "", name)))
         },
         "models": {name: fields(model) for name, model in surface["models"].items()},
-        "typescript": documented_typescript(surface["typescript"]),
     }
 
 
@@ -144,9 +142,11 @@ def documented_typescript(entries):
     code = "\n".join(code_in(page.read_text(encoding="utf-8")) for page in user_pages() if page.stem in TYPESCRIPT_PAGES)
     code += "\n".join(block.text for page in user_pages() for block in all_blocks_of(page) if block.language in ("ts", "js", "typescript"))
     words, found = words_in(code), {}
+    # The `api` namespace has the models of the HTTP reference.
+    models = re.findall(r"(?m)^#### `(\w+)`", (ROOT / "docs/reference/http.md").read_text(encoding="utf-8"))
     for name, entry in entries.items():
         owner, _, short = name.rpartition(".")
-        if short not in words and short != "constructor":
+        if short not in words and short != "constructor" and not (owner == "api" and short in models):
             continue
         if owner in ("", "api") or owner in words or f"client.{owner[0].lower()}{owner[1:]}." in code:
             found[name] = entry

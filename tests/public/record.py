@@ -31,7 +31,7 @@ import msgspec
 
 import wheelsched
 from tests.public.deployed import describe_deployed
-from tests.public.documented import describe_guides, documented
+from tests.public.documented import describe_guides, documented, documented_typescript
 from tests.public.typescript import describe_typescript
 from wheelsched.worker.options import add_arguments
 
@@ -462,7 +462,7 @@ def field(schema: dict[str, Any], is_required: bool) -> str:
 
 def write(path: Path) -> None:
     """Write one entry per line, so that the file is short and can be searched."""
-    surface = documented(describe() | {"typescript": describe_typescript()}, set(hidden_commands_and_flags()))
+    surface = documented(describe(), set(hidden_commands_and_flags())) | {"typescript": documented_typescript(describe_typescript())}
     sections = [
         f'"{title}": {{\n' + ",\n".join(f"{json.dumps(key)}: {json.dumps(value, separators=(',', ':'))}" for key, value in entries.items())
         for title, entries in (surface | {"guides": describe_guides()}).items()

@@ -7,32 +7,73 @@ import pytest
 
 import wheelsched.client
 from tests.harness.typescript import need_node
+from tests.public import documented as manual
 from tests.public.compare import breaks, signature
-from tests.public.documented import documented_python
-from tests.public.record import describe, describe_commands, describe_python, find_command, recording
+from tests.public.documented import documented, documented_python, documented_typescript
+from tests.public.record import describe, describe_commands, describe_python, find_command, hidden_commands_and_flags, recording
 from tests.public.typescript import describe_declarations, describe_typescript
 from tests.public.upgrade_steps import REMEDY, UNRELEASED, has_upgrade_step, without_upgrade_step
 from wheelsched.client.jobs import Jobs
 from wheelsched.core import errors
 
 RELEASE = recording()
+LEFT_THE_MANUAL = f"These names still work, but neither the manual nor --help shows them as code. {REMEDY}"
 
 
 def changelog_with(text, status=UNRELEASED):
     return f"# Changelog\n\n## 2.0.0\n\n{status}\n\n{text}\n\n## 1.0.0, 2027-01-01\n\n### Upgrade steps\n\n- Stop using `payload`.\n"
 
 
-@pytest.mark.slow
-def test_every_documented_name_is_still_offered_or_has_an_upgrade_step():
-    found = without_upgrade_step(breaks(RELEASE, describe()))
-    assert not found, "\n".join([REMEDY, *found])
+@pytest.fixture(scope="module")
+def surface():
+    return describe()
 
 
-@pytest.mark.slow
-def test_every_documented_typescript_name_is_still_offered_or_has_an_upgrade_step():
+@pytest.fixture(scope="module")
+def typescript():
     need_node()
-    found = without_upgrade_step(breaks(RELEASE, {"typescript": describe_typescript()}))
+    return describe_typescript()
+
+
+def undocumented(offered, shown):
+    """Return the breaks of the last release's names that are still `offered`, but are missing from the part that is `shown`."""
+    removed = breaks(RELEASE, offered)
+    return [found for found in breaks(RELEASE, shown) if found not in removed]
+
+
+@pytest.mark.slow
+def test_every_documented_name_is_still_offered_or_has_an_upgrade_step(surface):
+    found = without_upgrade_step(breaks(RELEASE, surface))
     assert not found, "\n".join([REMEDY, *found])
+
+
+@pytest.mark.slow
+def test_every_documented_typescript_name_is_still_offered_or_has_an_upgrade_step(typescript):
+    found = without_upgrade_step(breaks(RELEASE, {"typescript": typescript}))
+    assert not found, "\n".join([REMEDY, *found])
+
+
+@pytest.mark.slow
+def test_every_documented_name_is_still_documented_or_has_an_upgrade_step(surface):
+    """The next recording has only what today's manual shows, so a name that left the manual would leave the promise unnoticed."""
+    found = without_upgrade_step(undocumented(surface, documented(surface, set(hidden_commands_and_flags()))))
+    assert not found, "\n".join([LEFT_THE_MANUAL, *found])
+
+
+@pytest.mark.slow
+def test_every_documented_typescript_name_is_still_documented_or_has_an_upgrade_step(typescript):
+    found = without_upgrade_step(undocumented({"typescript": typescript}, {"typescript": documented_typescript(typescript)}))
+    assert not found, "\n".join([LEFT_THE_MANUAL, *found])
+
+
+@pytest.mark.slow
+def test_a_name_that_leaves_the_manual_or_the_help_is_found(surface, monkeypatch):
+    code_in = manual.code_in
+    monkeypatch.setattr(manual, "code_in", lambda text: code_in(text).replace("RetryPolicy", "").replace("error_contains", ""))
+    found = undocumented(surface, documented(surface, {("wheelsched queues pause", "--note")}))
+    assert "names: client.`RetryPolicy` is gone" in found
+    assert "routes: POST /v1/queues/{queue}/dead-letters:redrive > request > `error_contains` is gone" in found
+    assert "commands: wheelsched queues pause no longer takes `--note`" in found
 
 
 @pytest.fixture
