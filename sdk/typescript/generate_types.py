@@ -43,8 +43,6 @@ LIMITS: Final = (
     "PAYLOAD_BYTES_MAX",
     "PROGRESS_BYTES_MAX",
     "RETRY_KEY_PREFIX",
-    "TARGET_HEADERS_BYTES_MAX",
-    "TARGET_HEADERS_MAX",
     "WAIT_S_MAX",
 )
 _PRIMITIVES: Final = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean", "null": "null"}

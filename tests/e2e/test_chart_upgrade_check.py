@@ -108,7 +108,7 @@ def test_the_settings_are_checked_with_the_nodes_variables_and_secrets(problems)
     assert "backups.keep_s 0 is below 60" in found and "feed.keep_s 1 is below" in found and "has only 1 bytes" in found
 
 
-@pytest.mark.parametrize("release", [ROLLING_RELEASES[0], ROLLING_RELEASES[-1]])
+@pytest.mark.parametrize("release", ROLLING_RELEASES)
 def test_the_script_checks_a_single_nodes_settings_in_an_older_image(release):
     (container,) = hook_pod(json.dumps(setting("feed.keep_s", 1) | {"replicas": 1}))["containers"]
     environment = os.environ | {"PYTHONPATH": str(release_tree(release)), "WHEELSCHED_URL": "http://127.0.0.1:1"}
@@ -218,7 +218,7 @@ def test_a_single_node_may_turn_on_tls_and_switch_to_restored_data(problems):
         ({"replicas": 1}, status(0), "a single node cannot open a cluster's data"),
         ({}, status(0, 1, 2, "1-p2"), "stop the members wheelsched-1-p2"),
         ({}, status(format=NEWEST_FORMAT + 1), "use a newer image"),
-        ({}, status(format=OLDEST_SERVED - 1), "first upgrade to release 0.9.0 without cluster.format_max, or stop all nodes"),
+        ({}, status(format=OLDEST_SERVED - 1), "first upgrade to release 0.10.0 without cluster.format_max, or stop all nodes"),
         (setting("cluster.format_max", 6), status(format=6), f"remove cluster.format_max, or raise it to {OLDEST_SERVED}"),
         ({}, status(down=[1]), "these members are down: wheelsched-1"),
         ({}, status(0, 1, 2, "2/1", down=[2, "2/1"]), "these members are down"),

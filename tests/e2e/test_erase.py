@@ -14,13 +14,13 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.machines import Machines
 from tests.harness.objects import out_of_reach
 from tests.harness.process import NodeProcess
-from tests.harness.releases import FORMAT_OF_RELEASE, release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES, release_tree
 from tests.support.markers import files_with, new_marker
 from wheelsched.client import Client, NewJob
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-RELEASE = "f177655f"
+RELEASE = RELEASES[-1]
 MARKERS = {
     kind: new_marker(kind) for kind in ("payload", "label", "job key", "result", "error", "log", "checkpoint", "blob", "schedule", "flow")
 }
@@ -181,7 +181,7 @@ def test_a_deleted_tenant_leaves_every_file_of_three_nodes_despite_a_kill_and_th
         for name in ("n2", "n3"):
             cluster.nodes[name].release = release_tree(RELEASE)
         cluster.start()
-        assert compact(url) == {"n2": {"node-unavailable"}, "n3": {"node-unavailable"}}
+        assert compact(url) == {}
         cluster.nodes["n1"].kill()
         cluster.nodes["n1"].release = release_tree(RELEASE)
         cluster.nodes["n1"].start()

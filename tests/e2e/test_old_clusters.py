@@ -56,7 +56,7 @@ def test_a_rolling_upgrade_from_an_older_format_is_refused_with_the_remedy_and_c
         node.terminate(60)
         run_as(cluster, "n3", ROOT)
         node.spawn()
-        cluster.wait("the remedy is logged", lambda: "stop all nodes, and start them all on the new release" in node.log())
+        cluster.wait("the remedy is logged", lambda: "first upgrade all nodes to release 0.10.0" in node.log())
         assert cluster.ask("n3", "/readyz") is None
         replace(cluster, "n3", cluster.previous)
         assert formats(cluster, "n3") == {old_format}

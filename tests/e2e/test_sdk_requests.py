@@ -14,7 +14,6 @@ from tests.harness.releases import release_tree
 from tests.harness.typescript import install_packed, need_node, run
 from wheelsched.client import Client, NewJob
 from wheelsched.core.blob_refs import blob_id
-from wheelsched.core.errors import Unavailable
 from wheelsched.outbox import Outbox, Relay
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
@@ -36,13 +35,8 @@ def project(tmp_path_factory):
 
 
 @pytest.fixture
-def format_max():
-    return 0
-
-
-@pytest.fixture
-def url(make_node, format_max):
-    return make_node(settings={"executor.allow_networks": '["127.0.0.0/8"]', "cluster.format_max": str(format_max)}).start()
+def url(make_node):
+    return make_node(settings={"executor.allow_networks": '["127.0.0.0/8"]'}).start()
 
 
 @pytest.fixture
@@ -80,7 +74,6 @@ def received_types(client, job_ids):
     return [job.result["body"] for parent in jobs for job in [client.jobs.get(each.job_id) for each in parent.tasks.values()] or [parent]]
 
 
-@pytest.mark.parametrize("format_max", [0, 7])
 def test_a_large_callback_is_sent_as_json_by_both_sdks(url, target, in_node):
     typed = {**target, "headers": {"content-type": "text/json"}}
     from_node, warnings = in_node(f"""
@@ -178,22 +171,6 @@ def test_a_callback_sends_a_blob_with_the_media_type_of_its_upload(url, target, 
         refs = [from_node, ref, json.loads(unasked)["payload_ref"], forged]
         jobs = [client.jobs.create("q", target=target, payload_ref=each).job_id for each in refs]
         assert (received_types(client, jobs), client.get_blob(ref)) == ([media_type, media_type, OCTETS, OCTETS], data)
-
-
-@pytest.mark.parametrize("format_max", [7])
-def test_on_format_7_a_large_callback_gets_the_header_unless_it_has_a_key_or_no_room(url, target, in_node):
-    full = {**target, "headers": {f"X-{number}": "x" for number in range(32)}}
-    from_node, _ = in_node(f"""
-        const target = {json.dumps(target)}, all = [{{ target }}, {{ target, idempotencyKey: "node" }}, {{ target: {json.dumps(full)} }}];
-        return Promise.all(all.map(async (options) => (await client.jobs.create("q", large, options)).jobId));
-    """)
-    with Client(url) as client:
-        options = [{"target": target}, {"target": target, "idempotency_key": "python"}, {"target": full}]
-        for job_ids in (from_node, [client.jobs.create("q", LARGE, **each).job_id for each in options]):
-            assert received_types(client, job_ids) == [JSON, OCTETS, OCTETS]
-        ref = client.put_blob(b"1", media_type=JSON)
-        with Client(url, retries=0) as impatient, pytest.raises(Unavailable, match="format 8"):
-            impatient.jobs.create("q", payload_ref=ref + ".json")
 
 
 def test_typescript_names_runs_and_tasks(in_node):

@@ -8,6 +8,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | `serving.py` | That node's HTTP API on a socket, with a low-level client. |
 | `http.py`, `callers.py` | Requests to a node without a socket; the same with tokens and tenants. |
 | `calling.py` | A node with a fake callback executor, in virtual time. |
+| `format_7.py` | Lets in-memory nodes write a history on format 7, which is no longer served. |
 | `upgraded_node.py` | An in-memory node that starts on data which an earlier release has written. |
 | `replicas.py`, `stores.py` | A single node's Raft groups alone; a store whose syncs a test can block. |
 

@@ -1,7 +1,7 @@
-"""Takes a virtual cluster from format 7 to 8 with jobs in every state, and checks through the API each rule that the switch changes.
+"""Takes a virtual cluster from format 7 to the newest with jobs in every state, and checks through the API the rules of format 8.
 
 Run it with `python -m tests.sim format-switch`. Each check is a generator that prepares its jobs on format 7, yields while the
-nodes restart without `cluster.format_max`, and then continues on format 8. Each has queues of its own.
+nodes restart without `cluster.format_max`, and then continues on the newest format. Each has queues of its own.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from itertools import cycle
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from tests.harness.calling import on_virtual_loop
 from tests.harness.checks import check_rows, check_schedules
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
+from tests.harness.format_7 import serving_format_7
 from tests.harness.logs import quiet_logs
 from tests.integration.storage.test_replicated_blobs import without_object_store
 from wheelsched.core.instants import format_instant
@@ -219,18 +221,26 @@ CHECKS: Final = (
 )
 
 
-async def switch(cluster: TestCluster) -> None:
-    """Kill and restart the nodes one at a time, without the cap on their format."""
-    cluster.settings = replace(cluster.settings, cluster=replace(cluster.settings.cluster, format_max=0))
+async def switch(cluster: TestCluster, format_7: ExitStack) -> None:
+    """Kill all nodes, and start them as this release, without the cap on their format."""
     for node in cluster.nodes.values():
         await node.crash()
+    format_7.close()
+    cluster.settings = replace(cluster.settings, cluster=replace(cluster.settings.cluster, format_max=0))
+    for node in cluster.nodes.values():
         await node.start()
-        await cluster.wait_led()
-    await cluster.wait_for_format(8)
+    await cluster.wait_led()
+    await cluster.wait_for_format()
     without_object_store(cluster)
 
 
 async def play(node_count: int) -> None:
+    with ExitStack() as format_7:
+        format_7.enter_context(serving_format_7())
+        await _play(node_count, format_7)
+
+
+async def _play(node_count: int, format_7: ExitStack) -> None:
     async with open_test_cluster(node_count, cluster={"group_count": GROUP_COUNT, "format_max": 7}) as cluster:
         await cluster.wait_for_format(7)
         caller = Caller(cluster)
@@ -239,7 +249,7 @@ async def play(node_count: int) -> None:
             await anext(check)
         before = (await caller.call("GET", "jobs?limit=1000"))["jobs"]
         assert {job["status"] for job in before} == set(STATUSES)
-        await switch(cluster)
+        await switch(cluster, format_7)
         for job in before:
             after = await caller.call("GET", f"jobs/{job['job_id']}")
             assert (after["status"], after["version"]) == (job["status"], job["version"]), "the switch changes no job"

@@ -1,7 +1,7 @@
 """Checks that confine a queue-restricted token to its queues. Each route names one in `Route.check_queue_scope`.
 
 A request that names a forbidden queue gets 403. A job or schedule that turns out to be in such a queue gets 404.
-`context/strict_queues.py` has the further checks of the setting `auth.strict_queues`.
+`context/strict_queues.py` has the further checks of flows, schedules, leases and blobs.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ async def by_lease(node: Node, request: Request) -> None:
 
 
 async def check_strictly(node: Node, request: Request, check: Callable[[Node, Request], Awaitable[None]] | None, handler: object) -> None:
-    """Apply `auth.strict_queues` to a request that changes the job, schedule or attempt in its path.
+    """Apply the checks of `strict_queues` to a request that changes the job, schedule or attempt in its path.
 
     The route's usual `check` tells which of these the path names. A handler that takes several of them checks each itself.
     """

@@ -23,7 +23,7 @@ from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, EnqueueDeadline, is_outage
 from wheelsched.client.transport import Answer, Repeat, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_MAX_IN_FORMAT_7
+from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_MAX
 from wheelsched.core.masking import hides_frames
 
 DEFAULT_PORT: Final = 8080
@@ -134,7 +134,7 @@ class Broker:
             lease_s=lease_s,
             request_s=_seconds(options, "socket_timeout"),
             connect_s=_seconds(options, "socket_connect_timeout") or _seconds(options, "socket_timeout"),
-            attempt_s=min(max(_seconds(options, "visibility_timeout") or 0, _ATTEMPT_S_MIN), TIMEOUT_S_MAX_IN_FORMAT_7),
+            attempt_s=min(max(_seconds(options, "visibility_timeout") or 0, _ATTEMPT_S_MIN), TIMEOUT_S_MAX),
             **files,
         )
 

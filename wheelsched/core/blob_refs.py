@@ -12,7 +12,6 @@ from typing import Final
 
 JSON: Final = "application/json"
 OCTETS: Final = "application/octet-stream"
-MEDIA_TYPES_SINCE: Final = 8
 MEDIA_TYPE_LENGTH_MAX: Final = 150
 
 PAYLOAD_REF: Final = re.compile(r"blob_[0-9a-f]{32}(?:\.[A-Za-z0-9_-]{4,200})?")

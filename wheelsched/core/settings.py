@@ -340,9 +340,7 @@ class AuthSettings(_Section, frozen=True):
         "none"
     )
     admin_token_file: Annotated[str, _doc("File of tokens with full access, one per line. Required if mode is token.")] = ""
-    strict_queues: Annotated[
-        bool, _doc("Keep a token within its queues. Turn this off only for a rolling upgrade from a release before 0.9.0.")
-    ] = True
+    strict_queues: Annotated[bool, _doc("A token always stays within its queues, so this must be true.")] = True
 
 
 class Settings(_Section, frozen=True):

@@ -13,7 +13,6 @@ from wheelsched.model.keys import META_GROUP, group_prefix
 TIMELINE_KEY: Final = group_prefix(META_GROUP) + b"T"
 # The data id is random and never changes, not even in a restore (see `services/blobs/storage_owner.py`).
 DATA_ID_KEY: Final = group_prefix(META_GROUP) + b"O"
-DATA_ID_SINCE: Final = 8
 
 
 def timeline_id(feed_id: bytes, row: bytes | None) -> bytes:

@@ -88,6 +88,11 @@ def _client_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:
                 "http.host",
                 f"{reachable} and tokens would be sent unencrypted; set http.tls, or set http.behind_proxy if a proxy terminates TLS",
             )
+    if not auth.strict_queues:
+        yield (
+            "auth.strict_queues",
+            "auth.strict_queues cannot be turned off; remove the setting, and give each program a token for all the queues that it uses",
+        )
     if auth.mode == "token":
         if not auth.admin_token_file:
             yield (

@@ -256,7 +256,7 @@ class Dispatcher:
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = QueueWaitInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
-        self.timetable = OccurrenceCalculator(store, zones, group_count=group_count, cluster_format=lambda: replicas.cluster_format)
+        self.timetable = OccurrenceCalculator(store, zones, group_count=group_count)
         self.occurrences = OccurrenceLoop(
             store,
             replicas,

@@ -49,7 +49,7 @@ class JobFilter:
     error: str = field(default="", repr=False)  # only jobs whose error line contains this text
     upcoming_runs: bool = True  # whether a schedule's upcoming run can match
     hides_private: bool = False  # the caller may not see private content, so that content matches nothing
-    # The queues of a restricted token. The content of a flow with a task elsewhere matches nothing, unless its leader runs 0.8.0.
+    # The queues of a restricted token. The content of a flow with a task elsewhere matches nothing.
     token_queues: tuple[str, ...] | None = None
 
 

@@ -1,9 +1,9 @@
 /** Blobs: payloads that are kept in object storage because they are too large to store with the job. */
 
 import { decode, encode } from "./codec.js";
-import { sealBytes, sendsPayload, unsealBytes, type Work } from "./envelopes.js";
+import { sealBytes, unsealBytes, type Work } from "./envelopes.js";
 import { PayloadTooLargeError } from "./generated/errors.js";
-import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX } from "./generated/limits.js";
+import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
 import { performance } from "./real-time.js";
@@ -41,48 +41,25 @@ export async function download(transport: Transport, payloadRef: string, signal?
   return (await transport.call("GET", `/v1/blobs/${segment(payloadRef)}`, { timeoutS: transport.longTimeoutS, signal })).body;
 }
 
-/**
- * Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs.
- *
- * A cluster on format 7 does not keep a blob's media type, so there a callback gets a header with it. That is left out if the caller has
- * given an idempotency key, because such a request must stay the same or its repeat would be rejected.
- */
-export async function encodeWithBlobs(transport: Transport, body: object, idempotencyKey?: string): Promise<string> {
+/** Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs. */
+export async function encodeWithBlobs(transport: Transport, body: object): Promise<string> {
   const text = encode(body);
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
   const copy = decode<Work>(text);
-  for (const { target } of (await moveToBlobs(transport, copy)).filter(lacksContentType)) {
-    const headers = { ...target?.headers, "Content-Type": JSON_TYPE };
-    if (target && idempotencyKey === undefined && areWithinLimits(headers)) target.headers = headers;
-  }
+  await moveToBlobs(transport, copy);
   return encode(copy);
 }
 
-function lacksContentType(work: Work): boolean {
-  return sendsPayload(work) && !Object.keys(work.target?.headers ?? {}).some((name) => name.toLowerCase() === "content-type");
-}
-
-function areWithinLimits(headers: object): boolean {
-  const texts = Object.entries(headers).map(([name, value]) => name + (typeof value === "string" ? value : ""));
-  return texts.length <= TARGET_HEADERS_MAX && texts.join("").length <= TARGET_HEADERS_BYTES_MAX;
-}
-
-/** Uploads the large payloads in `part`, and returns the jobs and tasks whose new blob has not kept its media type. */
-async function moveToBlobs(transport: Transport, part: Work): Promise<Work[]> {
-  const untyped: Work[] = [];
-  const tasks = Object.values(part.tasks ?? {});
+async function moveToBlobs(transport: Transport, part: Work): Promise<void> {
   const payload = stringify(part.payload ?? null);
   if (Buffer.byteLength(payload) > PAYLOAD_BYTES_DEFAULT && part.payloadRef === undefined) {
     // By content, so that a create which is repeated with its idempotency key still counts as the same one.
     part.payloadRef = await upload(transport, payload, JSON_TYPE, { byContent: true });
     part.payload = undefined;
-    if (!part.payloadRef.endsWith(".json"))
-      untyped.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
   }
-  for (const inner of [part.jobTemplate, ...tasks]) {
-    if (inner) untyped.push(...(await moveToBlobs(transport, inner)));
+  for (const inner of [part.jobTemplate, ...Object.values(part.tasks ?? {})]) {
+    if (inner) await moveToBlobs(transport, inner);
   }
-  return untyped;
 }
 
 async function upload(transport: Transport, body: Uint8Array | string, mediaType: string, query?: object): Promise<string> {

@@ -111,7 +111,7 @@ export function sealWork<T extends object>(codec: Codec | undefined, given: T): 
   return work as T;
 }
 
-export function sendsPayload({ target }: Work): boolean {
+function sendsPayload({ target }: Work): boolean {
   return target?.url != null && target.body == null && target.method !== "GET" && target.method !== "DELETE";
 }
 

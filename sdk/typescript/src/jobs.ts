@@ -117,7 +117,7 @@ export class Jobs<Payloads = AnyPayloads> {
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
     const send = async (body: object) => {
-      const json = await encodeWithBlobs(this.#transport, body, idempotencyKey);
+      const json = await encodeWithBlobs(this.#transport, body);
       const turn = place?.waitForTurn();
       if (turn) await turn;
       return unsealResponse(

@@ -7,7 +7,7 @@ import pytest
 
 from tests.harness.cluster import open_test_cluster
 from tests.harness.serving import serving
-from wheelsched.core.errors import InvalidRequest, StaleLease
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 
 TIMED_OUT = {"type": "TimedOut", "code": "timed_out", "message": "the handler was stopped"}
@@ -70,10 +70,9 @@ async def test_only_the_name_of_the_worker_is_shown():
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("data_format", [7, 8])
-async def test_a_late_success_counts_under_a_new_leader_from_format_8_on(data_format):
-    async with open_test_cluster(cluster={"group_count": 4, "format_max": data_format}) as cluster:
-        await cluster.wait_for_format(data_format)
+async def test_a_late_success_counts_under_a_new_leader():
+    async with open_test_cluster(cluster={"group_count": 4}) as cluster:
+        await cluster.wait_for_format()
         jobs = []
         for node_id in [*cluster.nodes] * 3:
             await cluster.call(1, "POST", "/v1/jobs", {"queue": "q", "timeout_s": 1, "retry": {"max_attempts": 1}})
@@ -86,8 +85,4 @@ async def test_a_late_success_counts_under_a_new_leader_from_format_8_on(data_fo
         node_id = cluster.others(old_leader)[0]
         for job in jobs:
             completing = cluster.call(node_id, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"})
-            if data_format == 8:
-                assert (await completing)["status"] == "SUCCEEDED"
-            else:
-                with pytest.raises(StaleLease):
-                    await completing
+            assert (await completing)["status"] == "SUCCEEDED"

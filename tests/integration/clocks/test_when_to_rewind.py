@@ -1,12 +1,13 @@
 """A group is rewound only past a recorded leap, or if an operator confirms it."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.format_7 import serving_format_7
 from tests.harness.wrong_clocks import DAY_MS, HOUR_MS, MINUTE_MS, YEAR_MS, open_site
-from wheelsched.core.errors import Unavailable
 from wheelsched.model.keys import RAFT_META
 from wheelsched.node.time_keeping import TRUSTED_TIME_KEY
 
@@ -36,18 +37,29 @@ async def assert_that_it_ticks(site):
     assert not warns(site)
 
 
-async def upgrade(site):
+@pytest.fixture
+def format_7():
+    """Serve format 7 until this stack is closed."""
+    with ExitStack() as stack:
+        stack.enter_context(serving_format_7())
+        yield stack
+
+
+async def upgrade(site, format_7):
     """Restart as the first release that has format 8 and a trusted time."""
     for node in site.cluster.up():
         await node.stop()
         node.store.write({RAFT_META: {TRUSTED_TIME_KEY: None}})
+    format_7.close()
     site.cluster.settings = replace(site.cluster.settings, cluster=replace(site.cluster.settings.cluster, format_max=0))
 
 
 @SIZES
 @pytest.mark.parametrize("history", ["running", "weekend", "upgrade", "rewind"])
 @pytest.mark.parametrize("behind_ms", [3 * MINUTE_MS, HOUR_MS], ids=["minutes", "hour"])
-async def test_a_clock_that_is_behind_rewinds_nothing_and_repeats_no_run(count, history, behind_ms):
+async def test_a_clock_that_is_behind_rewinds_nothing_and_repeats_no_run(count, history, behind_ms, format_7):
+    if history != "upgrade":
+        format_7.close()
     async with open_site(count, cluster={"group_count": 4, "format_max": 7 if history == "upgrade" else 0}) as site:
         await tick(site)
         if history == "weekend":
@@ -58,7 +70,7 @@ async def test_a_clock_that_is_behind_rewinds_nothing_and_repeats_no_run(count, 
             await site.correct_clocks()
         runs, counts = await site.drain(), rewind_counts(site)
         if history == "upgrade":
-            await upgrade(site)
+            await upgrade(site, format_7)
             await site.restart(error_ms=-behind_ms)
         await site.set_clocks(-behind_ms)
         await asyncio.sleep(2)
@@ -114,16 +126,14 @@ async def test_a_minority_whose_clock_goes_back_rewinds_nothing():
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_data_that_was_ahead_before_the_upgrade_waits_for_one_command(count):
+async def test_data_that_was_ahead_before_the_upgrade_waits_for_one_command(count, format_7):
     async with open_site(count, cluster={"group_count": 4, "format_max": 7}) as site:
         await tick(site)
         later = await site.create("later", delay_s=3_600)
         await site.set_clocks(YEAR_MS)
         at_once = await site.create("later")
         await site.set_clocks(0)
-        with pytest.raises(Unavailable, match="format 8"):
-            await site.call("POST", "/v1/cluster:rewind")
-        await upgrade(site)
+        await upgrade(site, format_7)
         await site.restart()
         await site.cluster.wait_for_format()
         afterwards = await site.create("later", delay_s=366 * 86_400 - 60)

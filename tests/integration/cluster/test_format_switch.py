@@ -47,7 +47,7 @@ async def test_a_new_cluster_and_a_cluster_with_a_cap():
 
 
 async def test_a_format_max_that_is_not_served_is_rejected_in_a_file_and_by_a_test_node():
-    remedy = f"remove the setting or set it to {OLDEST_SERVED}"
+    remedy = "remove the setting on release 0.10.0 first"
     with pytest.raises(SettingsError, match=remedy):
         load_settings(None, overrides={"cluster.format_max": OLDEST_SERVED - 1})
     with pytest.raises(ValueError, match=remedy):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.integration.fan_out.conftest import open_api
 from wheelsched.client import JobFailed
 from wheelsched.worker import App
 
@@ -46,15 +45,6 @@ async def test_nested_parents_die_one_after_another(api):
         await api.close(parent)
     await api.node.advance(s=1)
     assert {await api.status(parent) for parent in parents} == {"DEAD"}
-
-
-async def test_a_parent_from_format_7_keeps_its_rule():
-    async with open_api(cluster={"group_count": 2, "format_max": 7}) as api:
-        await api.parent(when="ended")
-        assert (await api.call("POST", "/v1/jobs", {"queue": "q", "wait_for_children": True, "when": "succeeded"})).status == 503
-        parent, _ = await fan_out(api)
-        await api.run("children", "fatal_failure")
-        assert await api.status(parent) == "QUEUED"
 
 
 async def test_when_needs_a_parent(api):

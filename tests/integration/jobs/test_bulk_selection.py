@@ -15,7 +15,6 @@ from wheelsched.node import Node
 from wheelsched.testing import open_test_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
-on_both_formats = pytest.mark.parametrize("settings", [{}, {"cluster": {"format_max": 7}}], ids=["newest format", "format 7"])
 
 
 async def post(node, path, body, **options):
@@ -47,11 +46,10 @@ def after_each_proposal(monkeypatch, step):
     monkeypatch.setattr(JobChanger, "_propose", propose_and_step)
 
 
-@on_both_formats
 @pytest.mark.parametrize("limit", [{"ordered_keys": True}, {"max_concurrency_per_key": 1}, {"max_concurrency": 1}])
 @pytest.mark.parametrize("by", ["filter", "ids"])
-async def test_a_cancellation_starts_none_of_its_jobs(settings, limit, by, monkeypatch):
-    async with open_test_node(settings=settings) as node:
+async def test_a_cancellation_starts_none_of_its_jobs(limit, by, monkeypatch):
+    async with open_test_node() as node:
         client, started = node.client, []
         await client.queues.put("q", **limit)
         jobs = await client.jobs.create_many([{"queue": "q", "job_key": "k"}] * 7)
@@ -74,10 +72,9 @@ async def test_a_cancellation_starts_none_of_its_jobs(settings, limit, by, monke
         assert (started, {job.status for job in (await client.jobs.list()).items}) == ([], {"CANCELLED"})
 
 
-@on_both_formats
 @pytest.mark.parametrize("limit", [2, 1_000])
-async def test_cancelling_children_does_not_start_their_selected_parent(settings, limit, monkeypatch):
-    async with open_test_node(settings=settings) as node:
+async def test_cancelling_children_does_not_start_their_selected_parent(limit, monkeypatch):
+    async with open_test_node() as node:
         client, started = node.client, []
         async with client.jobs.fan_out("parents", labels={"batch": "7"}) as parent:
             await parent.add_many([{"queue": "children", "labels": {"batch": "7"}}] * 5)
@@ -91,7 +88,7 @@ async def test_cancelling_children_does_not_start_their_selected_parent(settings
             page = await post(node, "jobs:cancel", body)
             body["cursor"], changed = page["next_cursor"], changed + page["changed"]
         assert (started, {job.status for job in (await client.jobs.list()).items}) == ([], {"CANCELLED"})
-        assert changed == 6 or settings
+        assert changed == 6
 
 
 @pytest.mark.parametrize("child_count", [25, 130])
@@ -136,9 +133,8 @@ async def test_a_redrive_skips_the_dead_task_of_a_cancelled_flow():
         assert (await client.jobs.get(task)).status == "DEAD"
 
 
-@on_both_formats
-async def test_a_filter_leaves_upcoming_runs_alone_unless_it_asks_for_them(settings):
-    async with open_test_node(settings=settings) as node:
+async def test_a_filter_leaves_upcoming_runs_alone_unless_it_asks_for_them():
+    async with open_test_node() as node:
         jobs = node.client.jobs
         await node.client.schedules.put("payroll", "q", cron="0 9 1 * *")
         for verb in ("cancel", "run"):
@@ -148,9 +144,8 @@ async def test_a_filter_leaves_upcoming_runs_alone_unless_it_asks_for_them(setti
         assert (await jobs.change_many("run", queue="q", upcoming_runs=True)).changed == 1
 
 
-@on_both_formats
-async def test_a_job_whose_error_came_after_the_preview_is_left_alone(settings):
-    async with open_test_node(settings=settings) as node:
+async def test_a_job_whose_error_came_after_the_preview_is_left_alone():
+    async with open_test_node() as node:
         client, retry = node.client, {"outcome": "retryable_failure", "retry_after_s": 1}
         await client.jobs.create_many([{"queue": "q"}] * 2)
         covered = await fail(client, error="timeout", **retry)
@@ -174,10 +169,9 @@ async def test_a_job_that_succeeded_after_the_preview_is_not_discarded():
         assert (await client.jobs.change_many("discard", queue="q", finished=True, start_cursor=counted.start_cursor)).changed == 0
 
 
-@on_both_formats
 @pytest.mark.parametrize(("status", "expected"), [(["QUEUED"], "RUNNING"), (["QUEUED", "RUNNING"], "CANCEL_REQUESTED")])
-async def test_a_job_that_is_claimed_after_its_selection_is_tested_again(settings, status, expected, monkeypatch):
-    async with open_test_node(settings=settings) as node:
+async def test_a_job_that_is_claimed_after_its_selection_is_tested_again(status, expected, monkeypatch):
+    async with open_test_node() as node:
         job, propose = await node.client.jobs.create("q"), JobChanger._propose
 
         async def claim_first(self, commands):
@@ -189,10 +183,9 @@ async def test_a_job_that_is_claimed_after_its_selection_is_tested_again(setting
         assert ((await node.client.jobs.get(job.job_id)).status, result.changed, result.refused) == (expected, len(status) - 1, {})
 
 
-@on_both_formats
 @pytest.mark.parametrize("command", [["jobs", "discard", "--queue", "q"], ["dead-letters", "discard", "q", "--all"]])
-async def test_a_confirmation_covers_only_what_was_shown(settings, command, call, monkeypatch):
-    async with open_test_node(serve=True, settings=settings) as node:
+async def test_a_confirmation_covers_only_what_was_shown(command, call, monkeypatch):
+    async with open_test_node(serve=True) as node:
         await add_dead(node.client, 3)
         loop, questions, later = asyncio.get_running_loop(), [], []
 
@@ -206,11 +199,10 @@ async def test_a_confirmation_covers_only_what_was_shown(settings, command, call
         assert "3 jobs" in questions[0] and [job.job_id for job in (await node.client.jobs.list()).items] == later
 
 
-@on_both_formats
 @pytest.mark.parametrize("verb", ["redrive", "discard"])
 @pytest.mark.parametrize("by", ["filter", "ids"])
-async def test_a_repeated_request_gives_the_true_count_or_a_marked_lower_bound(settings, verb, by):
-    async with open_test_node(settings=settings) as node:
+async def test_a_repeated_request_gives_the_true_count(verb, by):
+    async with open_test_node() as node:
         job_ids = await add_dead(node.client, 3)
         body = {"job_ids": job_ids} if by == "ids" else {"filter": {"queue": "q"}}
         body["cursor"] = (await post(node, f"jobs:{verb}", body | {"limit": 0}))["next_cursor"]
@@ -218,7 +210,7 @@ async def test_a_repeated_request_gives_the_true_count_or_a_marked_lower_bound(s
         if verb == "redrive":
             await fail(node.client)
         again = await post(node, f"jobs:{verb}", body)
-        assert (again["changed"] == 3, again["refused"]) == (again["is_exact"], {}) and again["is_exact"] == (not settings)
+        assert (again["changed"], again["refused"], again["is_exact"]) == (3, {}, True)
         assert len((await node.client.dead_letters.list("q")).items) == (verb == "redrive")
 
 

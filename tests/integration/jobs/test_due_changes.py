@@ -11,7 +11,7 @@ from tests.harness.node import make_settings, open_test_node
 from wheelsched.api import Api
 from wheelsched.api.handlers.bulk.changes import JobChanger
 from wheelsched.client import AsyncClient
-from wheelsched.core.errors import JobNotScheduled, JobStarted, Unavailable, WheelschedError
+from wheelsched.core.errors import JobNotScheduled, JobStarted, WheelschedError
 from wheelsched.core.ids import parse_job_id
 from wheelsched.testing.direct import DirectTransport
 
@@ -135,15 +135,6 @@ async def test_a_bulk_cancellation_spares_a_due_job_that_loses_its_label_meanwhi
     monkeypatch.setattr(JobChanger, "allowed", relabel_first)
     assert (await node.client.jobs.change_many("cancel", queue="q", labels={"batch": "a"})).changed == 1
     assert (await node.client.jobs.get(kept.job_id)).status == "QUEUED"
-
-
-async def test_format_7_keeps_its_rules():
-    async with open_test_node(settings={"cluster": {"format_max": 7}}) as node:
-        job = await node.client.jobs.create("q")
-        with pytest.raises(JobNotScheduled):
-            await node.client.jobs.set(job.job_id, priority="bulk")
-        with pytest.raises(Unavailable, match="format 8"):
-            await node.client.jobs.cancel(job.job_id, if_not_started=True)
 
 
 QUEUES = {

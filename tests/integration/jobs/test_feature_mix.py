@@ -12,6 +12,7 @@ import pytest
 from tests.harness.releases import ROOT, release_tree
 from tests.sim.feature_mix.__main__ import run_seed
 from wheelsched.core.schemas.jobs import JobCreate
+from wheelsched.model.formats import OLDEST_SERVED
 
 
 @pytest.mark.slow
@@ -42,8 +43,8 @@ def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.soak)])
-def test_a_story_keeps_every_promise_across_the_switch_from_format_7(node_count: int) -> None:
-    outcome = run_seed(1, node_count=node_count, step_count=160, format_max=7, switch_in_step=80)
+def test_a_story_keeps_every_promise_across_the_format_switch(node_count: int) -> None:
+    outcome = run_seed(1, node_count=node_count, step_count=160, format_max=OLDEST_SERVED, switch_in_step=80)
     assert outcome.broken == {}
     assert "80: switch to the newest format" in outcome.transcript
 

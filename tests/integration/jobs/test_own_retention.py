@@ -9,7 +9,7 @@ import pytest
 from tests.harness.checks import all_rows, check_rows
 from tests.harness.node import open_test_node
 from tests.harness.objects import archived
-from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
+from wheelsched.core.errors import InvalidRequest, NotFound
 from wheelsched.model import keys
 from wheelsched.worker import App
 
@@ -160,17 +160,6 @@ async def test_a_wrong_retention_is_rejected_before_anything_is_stored(node, nam
     with pytest.raises((TypeError, ValueError), match=name):
         App().task("q", **wrong)
     assert not all_rows(node.store)[keys.STATE]
-
-
-async def test_format_7_cannot_store_a_retention():
-    async with open_test_node(settings={"cluster": {"format_max": 7}}) as node:
-        for method, path, body in (
-            ("POST", "/v1/jobs", {"queue": "q", "retention_s": 0}),
-            ("POST", "/v1/jobs", {"queue": "q", "tasks": {"a": {"dead_retention_s": 0}}}),
-            ("PUT", "/v1/schedules/s", {"job_template": {"queue": "q", "retention_s": 0}}),
-        ):
-            with pytest.raises(Unavailable, match="format 8"):
-                await node.client.request(method, path, body)
 
 
 @pytest.mark.slow

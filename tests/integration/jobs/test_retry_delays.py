@@ -10,7 +10,7 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.node import open_test_node
 from tests.support.retry_delays import measure_delays_s
 from wheelsched.client import RetryPolicy
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.worker import App, current_job
 
 pytestmark = pytest.mark.slow
@@ -205,26 +205,6 @@ async def test_a_waiting_job_names_its_exact_delay_unless_the_handler_chose_anot
     (claimed,) = await node.client.claim("q")
     await node.client.complete(claimed.lease_token, "retryable_failure", retry_after_s=asked_s)
     assert (await node.client.jobs.waiting(job.job_id)).reasons[0].detail.endswith(ending)
-
-
-@pytest.mark.virtual_time
-async def test_every_node_rejects_the_new_fields_until_format_8():
-    async with open_test_cluster(cluster={"group_count": 4, "format_max": 7}) as cluster:
-        await cluster.wait_for_format(7)
-        job = await cluster.call(1, "POST", "/v1/jobs", {"queue": "q", "delay_s": 600, "payload": {"retry": LISTED}})
-        for node_id, retry in zip(cluster.nodes, (LISTED, {"factor": 2}, {"jitter": False}), strict=True):
-            flow = {"queue": "q", "tasks": {"a": {"retry": retry}}}
-            for method, path, body in (
-                ("POST", "/v1/jobs", {"queue": "q", "retry": retry}),
-                ("POST", "/v1/jobs", flow),
-                ("PATCH", f"/v1/jobs/{job['job_id']}", {"retry": retry}),
-                ("PUT", "/v1/queues/q", {"retry": retry}),
-                ("PATCH", "/v1/queues/q", {"retry": retry}),
-                ("PUT", "/v1/schedules/s", {"every_s": 60, "job_template": {"queue": "q", "retry": retry}}),
-                ("PUT", "/v1/schedules/s", {"every_s": 60, "job_template": flow}),
-            ):
-                with pytest.raises(Unavailable, match="delays_s, factor or jitter"):
-                    await cluster.call(node_id, method, path, body)
 
 
 @pytest.mark.virtual_time

@@ -63,15 +63,12 @@ async def test_a_change_does_not_undo_a_concurrent_put(kind):
             assert (await cluster.call(1, "GET", path))["settings"].items() >= put.items()
 
 
-async def test_a_change_works_in_format_7_and_waits_for_a_leader_of_this_release():
-    async with open_test_cluster(cluster={"group_count": 4, "format_max": 7}) as cluster:
+async def test_a_change_that_a_node_of_0_10_0_forwards_is_served(monkeypatch):
+    async with open_test_cluster(cluster={"group_count": 4}) as cluster:
         leader = cluster.face(1).leaders.leader_of(META_GROUP)
-        node = cluster.others(leader)[0]
-        assert (await cluster.call(node, "PATCH", "/v1/queues/mail", {"ordered_keys": True}))["settings"]["ordered_keys"]
-        assert cluster.face(node).upgrade.format == 7
-        del cluster.face(leader).leaders._handlers[NEW_REQUEST.name]
-        with pytest.raises(Unavailable, match="another release"):
-            await cluster.call(node, "PATCH", "/v1/queues/mail", {"private": True})
+        monkeypatch.setattr("wheelsched.api.forwarding.REQUEST", NEW_REQUEST)
+        changed = await cluster.call(cluster.others(leader)[0], "PATCH", "/v1/queues/mail", {"ordered_keys": True})
+        assert changed["settings"]["ordered_keys"]
 
 
 async def test_nested_settings_are_merged_and_null_restores_a_default():

@@ -85,9 +85,8 @@ async def test_a_zone_that_crosses_the_date_line_has_one_run_for_each_date(tmp_p
         assert len(jobs) - 1 == (5 if new == "Pacific/Kiritimati" else 3)
 
 
-@pytest.mark.parametrize(("format_max", "has_local_times"), [(7, False), (8, True)])
-async def test_local_times_are_stored_only_from_format_8_on(format_max, has_local_times):
-    async with open_test_node(settings={"cluster": {"group_count": 1, "format_max": format_max}}) as node:
+async def test_local_times_are_stored_with_the_schedule_and_its_run():
+    async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
         await node.while_running(node.node.schedules.put(node.definition(cron="0 9 * * *", zone="Europe/Berlin")))
         (job,), _ = await node.runs()
-        assert (bool((await node.schedule()).course.local), bool(job.state.run.nominal)) == (has_local_times, has_local_times)
+        assert (await node.schedule()).course.local and job.state.run.nominal

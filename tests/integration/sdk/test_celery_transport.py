@@ -31,6 +31,7 @@ from wheelsched.celery.routing import channel_of
 from wheelsched.client import Client, transport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
+from wheelsched.core.limits import TIMEOUT_S_MAX
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("celery-transport")]
 
@@ -440,7 +441,7 @@ def test_a_group_on_another_broker_is_published_by_its_caller(monkeypatch):
         assert [queue.get_nowait().payload[0][0] for _ in range(10)] == list(range(10))
 
 
-@pytest.mark.parametrize(("visibility_timeout", "timeout_s"), [(None, 43_200), (60, 43_200), ("86400", 86_400), (10**10, 604_800)])
+@pytest.mark.parametrize(("visibility_timeout", "timeout_s"), [(None, 43_200), (60, 43_200), ("86400", 86_400), (10**10, TIMEOUT_S_MAX)])
 def test_a_long_visibility_timeout_extends_an_attempt(app, client, visibility_timeout, timeout_s):
     app.conf.broker_transport_options = {"visibility_timeout": visibility_timeout}
     assert only_job(client, app.send_task("t")).timeout_s == timeout_s

@@ -6,6 +6,7 @@ import pytest
 
 from tests.harness import node as harness
 from tests.harness.callers import Callers
+from tests.harness.format_7 import serving_format_7
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, current_job
 from wheelsched.worker.running.attempts import timeout_of
@@ -109,11 +110,12 @@ async def test_the_node_ends_the_attempt_at_the_functions_timeout(timeout_s, res
         assert (await api.call("POST", f"{attempt}:defaults", {})).status == 409
 
 
-async def test_on_format_7_a_job_keeps_what_it_was_created_with():
-    async with harness.open_test_node(settings={"cluster": {"format_max": 7}}) as node:
+async def test_a_job_of_format_7_keeps_what_it_was_created_with():
+    async with harness.open_test_node() as node:
         api = Callers(node)
         await api.ok("PUT", "/v1/queues/q", {"retry": {"max_attempts": 4}})
-        await api.ok("POST", "/v1/jobs", {"queue": "q"})
+        with serving_format_7():
+            await api.ok("POST", "/v1/jobs", {"queue": "q"})
         await api.ok("PUT", "/v1/queues/q", {"retry": {"max_attempts": 1}})
         (claimed,) = (await api.ok("POST", "/v1/queues/q:claim", {}))["jobs"]
         assert claimed["max_attempts"] == 4 and "defaulted" not in claimed
@@ -122,8 +124,9 @@ async def test_on_format_7_a_job_keeps_what_it_was_created_with():
 @ROUTES
 async def test_a_job_of_format_7_still_ends_with_its_functions_last_attempt(create):
     seen = []
-    async with open_test_node(settings={"cluster": {"format_max": 7}}) as node:
-        await create(node)
+    async with open_test_node() as node:
+        with serving_format_7():
+            await create(node)
         await node.work_off(failing_app(seen, retry={"max_attempts": 1}))
         (job,) = await node.client.jobs.list(queue="exports", status="DEAD")
         assert (seen, job.attempt) == ([(3_600, 1)], 1)
@@ -134,15 +137,16 @@ def test_only_a_job_of_format_7_gets_its_functions_shorter_timeout_in_place_of_a
     assert timeout_of(SimpleNamespace(timeout_s=3_600, defaulted=defaulted), 30) == expected_s
 
 
-@pytest.mark.parametrize("format_max", [7, 8])
-async def test_options_of_a_call_that_equal_the_defaults_win_over_the_functions(format_max):
+async def test_options_of_a_call_that_equal_the_defaults_win_over_the_functions():
     app, seen = App(), []
 
     @app.function("exports", timeout_s=30, retry={"max_attempts": 1})
     async def export():
         seen.append((round(current_job().remaining_s, -2), current_job().max_attempts))
 
-    async with open_test_node(settings={"cluster": {"format_max": format_max}}) as node:
-        await node.client.jobs.create_many([export.options(timeout_s=3_600, retry={"max_attempts": 6}).new()])
+    async with open_test_node() as node:
+        (job,) = await node.client.jobs.create_many([export.options(timeout_s=3_600, retry={"max_attempts": 6}).new()])
+        stored = await node.client.jobs.get(job.job_id)
+        assert stored.timeout_s == 3_600 and "wheelsched.retry" not in stored.labels
         await node.work_off(app)
         assert seen == [(3_600, 6)]

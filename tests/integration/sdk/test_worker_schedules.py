@@ -14,7 +14,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from wheelsched.client import AsyncClient
-from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App
 from wheelsched.worker.tasks.schedules import APP_LABEL, SchedulePolicy, keep_schedules, sync_schedules
@@ -133,28 +132,21 @@ async def test_a_restart_keeps_a_manual_change_and_new_code_reports_what_it_over
         assert (warning["event"], warning["schedule"], warning["fields"]) == ("schedule_overwritten", "payroll", ["cron", "skip_dates"])
 
 
-@pytest.mark.parametrize("cause", ["needs data format 8", "is on hold"])
-async def test_a_schedule_that_must_wait_is_reported_once_with_the_cause_and_stored_later(
-    monkeypatch: pytest.MonkeyPatch, cause: str
-) -> None:
-    is_held, waits = cause == "is on hold", []
-    async with open_test_node(settings={} if is_held else {"cluster": {"format_max": 7}}) as node:
+async def test_a_schedule_that_must_wait_is_reported_once_with_the_cause_and_stored_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = []
+    async with open_test_node() as node:
         await start_worker(node.client, monkeypatch, tasks_of(digest={"every_s": 60}))
         hold = node._node.dispatcher._hold
-        hold.is_on = is_held
+        hold.is_on = True
         await node.advance(s=61)
 
         def wait_s(failures: int, _rng: object) -> float:
             waits.append(failures)
-            if failures == 3 and is_held:
-                hold.is_on = False
-            elif failures == 3:
-                node._node.upgrade._offered = NEWEST_FORMAT  # as though it had been restarted without the cap
-                node._node.upgrade.propose_single_node()
+            hold.is_on = failures < 3
             return 0
 
         monkeypatch.setattr("wheelsched.worker.tasks.schedules._BACKOFF", SimpleNamespace(wait_s=wait_s))
         monkeypatch.setattr(node.client._transport, "retries", 0)
         warnings = await start_worker(node.client, monkeypatch, tasks_of(digest={"every_s": 60, "retry": {"delays_s": [5]}}))
         assert len(waits) >= 3 and [line["event"] for line in warnings] == ["schedule_postponed", "schedule_overwritten"]
-        assert cause in warnings[0]["why"]
+        assert "is on hold" in warnings[0]["why"]

@@ -169,17 +169,6 @@ async def test_a_small_body_stays_in_the_job_and_must_be_json(node, admin):
     assert (job.result, job.result_size, blob_count(node)) == ([1], None, 0)
 
 
-async def test_on_format_7_a_result_within_the_limit_is_kept_and_a_larger_one_raises():
-    async with open_test_node(serve=True, settings={"cluster": {"format_max": 7}, "limits": {"payload_bytes": 200_000}}) as node:
-        app = App(node.url, wait_s=0.1)
-        app.task("q")(lambda job: "x" * job.payload)
-        async with AsyncClient(node.url) as client, working(app):
-            kept, lost = [await client.jobs.wait(await client.jobs.create("q", size), timeout_s=60) for size in (100_000, 5_000_000)]
-    assert (kept.result, kept.result_size, lost.attempt) == ("x" * 100_000, None, 1)
-    with pytest.raises(ResultUnavailable, match="format 8"):
-        _ = lost.result
-
-
 @pytest.mark.virtual_time
 async def test_a_result_in_a_cluster_outlives_the_node_that_received_it():
     async with open_test_cluster() as cluster:

@@ -1,9 +1,12 @@
 """The restore of a continuous backup keeps the revocations and rotations that came after its time."""
 
+from unittest.mock import AsyncMock, patch
+
 import pytest
 
 from tests.harness.backups import rebuild_all
 from tests.harness.callers import open_callers
+from tests.harness.format_7 import serving_format_7
 from tests.harness.node import DirectNode, make_settings, open_test_node
 from tests.support.backups import back_up, restored_node, upload_without_threads, wait_current, wait_for
 from wheelsched.model import keys, tenants
@@ -12,6 +15,7 @@ from wheelsched.model.signing import signing_row_key
 from wheelsched.services.backup.continuous import service
 from wheelsched.services.backup.continuous.rebuild import TimelineReader
 from wheelsched.services.backup.continuous.timelines import read_timelines
+from wheelsched.services.blobs.storage_owner import LocationOwnership
 from wheelsched.store.object_store import ObjectStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -97,12 +101,14 @@ async def test_a_revocation_on_a_later_timeline_counts_if_that_continues_the_clu
 
 async def test_a_restore_to_before_the_cluster_had_a_data_id_gets_it_too(tmp_path, settings):
     node = DirectNode(settings=settings | {"cluster": {"group_count": 1, "format_max": 7}})
-    await node.open()
     try:
-        await wait_restorable(node)
-        at_ms = node.now_ms
-        await node.advance(s=1)
-        await node.close()
+        with serving_format_7(), patch.object(LocationOwnership, "may_delete", AsyncMock(return_value=True)):
+            await node.open()
+            await wait_restorable(node)
+            at_ms = node.now_ms
+            await node.advance(s=1)
+            assert node.store.get(keys.META, DATA_ID_KEY) is None
+            await node.close()
         node.settings = make_settings(settings)
         await node.open()
         await wait_for(node, lambda _: node.store.get(keys.META, DATA_ID_KEY))

@@ -109,14 +109,6 @@ async def test_a_restored_cluster_deletes_blobs_once_its_original_has_been_silen
             assert len(names_in(settings["blobs"]["url"])) == blob_count and not restored.node.blobs.ownership.problem
 
 
-async def test_a_cluster_on_format_7_deletes_as_before_and_marks_nothing(tmp_path):
-    async with open_test_node(settings=sharing(tmp_path, format_max=7)) as node:
-        await node.client.put_blob(b"1")
-        assert await sweep(node) and list((tmp_path / "blobs").iterdir()) == []
-        (tmp_path / "blobs" / OWNER_NAME).write_text("{}")
-        assert not await sweep(node)
-
-
 async def test_a_cluster_backs_up_to_anothers_location_but_prunes_nothing_there(tmp_path, monkeypatch):
     monkeypatch.setattr(service, "_INTERVAL_SHARE", 0.0005)
     upload_without_threads(monkeypatch)

@@ -198,9 +198,3 @@ async def test_the_monitor_scope_is_only_for_a_cluster_token(tmp_path):
     async with open_callers(tmp_path) as callers:
         called = await callers.call("POST", "/v1/tokens", {"name": "prometheus", "scopes": ["monitor"]})
     assert called.status == 400 and "--cluster" in called.text
-
-
-async def test_the_monitor_scope_waits_for_format_8(tmp_path):
-    async with open_callers(tmp_path, cluster={"format_max": 7}) as callers:
-        called = await callers.call("POST", "/v1/tokens", {"name": "prometheus", "scopes": ["monitor"], "tenant": None})
-    assert called.status == 503 and called.json["required_format"] == 8

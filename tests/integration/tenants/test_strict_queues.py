@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
-from tests.integration.tenants.two_queues import CONTENT, FLOW, MARKER, SEARCHED, TEXT, TwoQueues, open_cluster
+from tests.integration.tenants.two_queues import CONTENT, MARKER, SEARCHED, TEXT, TwoQueues, open_cluster
 from wheelsched.core.ids import format_token, group_of, parse_job_id
+from wheelsched.core.settings import SettingsError
+from wheelsched.runtime.config import load_settings
 from wheelsched.services.jobs import linked_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -85,19 +86,10 @@ async def test_a_rejection_names_the_remedy_and_spares_the_other_items(tmp_path)
         assert (result["changed"], result["refused"]) == (1, {"forbidden": 1})
 
 
-async def test_the_setting_of_the_node_that_receives_a_request_decides(tmp_path):
-    async with open_cluster(tmp_path, 3, strict_queues=False) as cluster:
-        team = await TwoQueues(cluster).open()
-        token, (strict_id, lenient_id, _) = await team.token("orders"), cluster.nodes
-        node = cluster.face(strict_id)
-        node.settings = replace(node.settings, auth=replace(node.settings.auth, strict_queues=True))
-        leaders = set()
-        while not leaders >= {strict_id, lenient_id}:
-            flow = await team.create("flow", FLOW)
-            leaders.add(cluster.leader_of(group_of(parse_job_id(flow), node.leaders.group_count)))
-            for node_id, status in ((strict_id, 403), (lenient_id, 200)):
-                team.node_ids = [node_id]
-                assert (await team.call("DELETE", f"/v1/jobs/{flow}", token=token)).status == status
+def test_the_rules_cannot_be_turned_off():
+    assert load_settings(None, overrides={"auth.strict_queues": True})
+    with pytest.raises(SettingsError, match="remove the setting, and give each program a token for all the queues that it uses"):
+        load_settings(None, overrides={"auth.strict_queues": False})
 
 
 async def test_a_leader_that_does_not_respond_fails_only_its_own_leases(tmp_path):

@@ -31,9 +31,9 @@ _tenant_numbers = count()
 
 
 @asynccontextmanager
-async def open_cluster(folder, node_count, **auth):
+async def open_cluster(folder, node_count):
     (folder / "admin").write_text(ADMIN)
-    auth |= {"mode": "token", "admin_token_file": str(folder / "admin")}
+    auth = {"mode": "token", "admin_token_file": str(folder / "admin")}
     async with open_test_cluster(node_count, auth=auth) as cluster:
         await cluster.wait_for_format(NEWEST_FORMAT)
         for node in cluster.nodes:

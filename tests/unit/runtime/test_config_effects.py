@@ -28,7 +28,7 @@ def reported(document):
         ({"cluster": CLUSTER, "clock": {"kind": "virtual", "offset_file": "o"}}, ["clock.kind"]),
         ({"clock": {"kind": "virtual", "offset_file": "o"}}, ["clock.offset_file"]),
         ({"store": {"kind": "memory", "block_cache_mib": 64}}, ["store.block_cache_mib"]),
-        ({"auth": {"strict_queues": False}}, []),  # as in the reference file of 0.9.0
+        ({"auth": {"strict_queues": True}}, []),
         ({"auth": {"admin_token_file": "t"}, "http": {"host_names": ["a.example"]}}, ["auth.admin_token_file"]),
         ({"auth": {"mode": "token", "admin_token_file": "t"}, "http": {"host_names": ["a.example"]}}, ["http.host_names"]),
     ],

@@ -211,7 +211,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     """
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, request.tenant, model, "", faults)
-    spec = fan_out.with_parent_rule(node, model, spec)
+    spec = fan_out.with_parent_rule(model, spec)
     credential_detection.check(node, request, model)
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:

@@ -102,9 +102,8 @@ async def _change_selected(
             left = given(model.limit, 2**62) - (await changer.count(None, may_be_repeated=is_repeated))[0].changed
             await _change_all(pages, changer, start or await pages.start(), left)
         else:
-            # On format 7, only the reply to a repeated redrive shows that an earlier try has changed its job.
             pages = IdPages(node, request, action, model.job_ids, queue)
-            await pages.change(changer, await pages.start(any_status=True), BATCH_ITEMS_MAX)
+            await pages.change(changer, await pages.start(), BATCH_ITEMS_MAX)
     except Unavailable as error:
         changer.fail(error)
     if changer.failure is not None:

@@ -18,7 +18,7 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.core.limits import PAYLOAD_BYTES_MAX
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CompletionInfo
-from wheelsched.model.commands import TRAITS, SucceedWithBlob
+from wheelsched.model.commands import SucceedWithBlob
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
@@ -40,12 +40,9 @@ async def succeed(node: Node, request: Request) -> Response:
 
 async def _succeed(node: Node, tenant: str, token: attempts.Token, body: AsyncIterator[bytes]) -> Response:
     head = await _read_beyond(body, PAYLOAD_BYTES_MAX)
-    if len(head) <= (most := attempts.row_bytes_max(node, head)):
+    if len(head) <= attempts.row_bytes_max(node, head):
         (reply,) = await node.complete_many([(*token, int(Outcome.SUCCEEDED), b"", _checked_json(head), -1)], tenant=tenant)
         return attempts.completed(reply)
-    # This is not the usual 503, because a worker would resend the result until its attempt timed out.
-    if node.upgrade.format < (since := TRAITS[SucceedWithBlob].since):
-        raise PayloadTooLarge(f"the result has more than {most} bytes, which is the limit until the cluster has switched to format {since}")
     job = await node.lease_access.job_of(tenant, token)
     if job.status == Status.SUCCEEDED:  # The response to an earlier request was lost.
         await _discard(body)

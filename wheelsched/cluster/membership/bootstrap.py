@@ -91,7 +91,7 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `recorded`: the id of the first data directory that the responder saw for the requester's raft id; empty if it saw none.
     `founding`: the initial nodes and parameters of the cluster that the responder created, or would create. None if it joined later.
     `is_member`: the requester is in the member table, and has not already joined with a different data directory.
-    `format`: the data format that the responder's cluster uses, or that it offers for a new one. Releases before 0.10.0 omit it.
+    `format`: the data format that the responder's cluster uses, or that it offers for a new one.
     """
 
     name: str

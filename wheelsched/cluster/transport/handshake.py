@@ -35,7 +35,7 @@ import msgspec
 from wheelsched.cluster.transport.frames import MAGIC, HandshakeHello, HandshakeRefusal
 from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import NodeAddress, raft_id_of, raft_id_of_generation, split_address
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED, RELEASE_OF_OLDEST_SERVED
 
 NONCE_BYTES: Final = 16
 _GENERATIONS_MAX: Final = 100
@@ -149,8 +149,9 @@ def find_refusal(mine: HandshakeHello, theirs: HandshakeHello) -> HandshakeRefus
         return HandshakeRefusal(
             "version",
             f"{theirs.name} (release {theirs.release or 'unknown'}) offers data format {theirs.protocol_max}, but {mine.name} (release "
-            f"{mine.release or 'unknown'}) needs peers with format {OLDEST_SERVED} or later; stop all nodes, and start them all on the new "
-            f"release, without a cluster.format_max below {OLDEST_SERVED}",
+            f"{mine.release or 'unknown'}) needs peers with format {OLDEST_SERVED} or later; first upgrade all nodes to release "
+            f"{RELEASE_OF_OLDEST_SERVED} without cluster.format_max, and let the cluster switch to that format; or stop all nodes, and "
+            "start them all on the new release",
         )
     if agreed_version(mine, theirs) is None:
         return HandshakeRefusal(

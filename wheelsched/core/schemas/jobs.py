@@ -121,7 +121,7 @@ class Retry(RequestModel, kw_only=True):
 
     @property
     def has_curve(self) -> bool:
-        """Whether the policy has a field that needs format 8."""
+        """Whether the policy has `delays_s`, `factor` or `jitter`."""
         return self.delays_s is not UNSET or self.factor is not UNSET or self.jitter is not UNSET
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -54,8 +54,7 @@ class OccurrenceCalculator:
     estimate (`zone_shifts.py`) only for a schedule that has none.
     """
 
-    def __init__(self, store: Store, zones: ZoneData, *, group_count: int, cluster_format: Callable[[], int]) -> None:
-        self._cluster_format = cluster_format
+    def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
         self._store = store
         self._group_count = group_count
         self._timings: dict[_Key, ScheduleTiming] = {}
@@ -160,7 +159,7 @@ class OccurrenceCalculator:
     def has_local_times(self, timing: ScheduleTiming) -> bool:
         """Return whether a schedule's new occurrences are identified by their local times. In UTC, the instant does that."""
         is_fixed = timing.expression is not None and timing.expression.kind is DstPolicy.FIXED_TIME
-        return is_fixed and timing.zone is not None and timing.zone.name != "UTC" and self._cluster_format() >= 8
+        return is_fixed and timing.zone is not None and timing.zone.name != "UTC"
 
     def nominal(self, timing: ScheduleTiming, at_ms: int) -> str:
         """Return `Run.nominal` for the occurrence at `at_ms`."""

@@ -28,7 +28,7 @@ _MANUAL_CAUSES: Final = ("update", "run", "redrive")
 
 
 class Mark(NamedTuple):
-    """The counters of a `GroupState` at one position in its log. The RPCs of format 7 carry only the first four."""
+    """The counters of a `GroupState` at one position in its log."""
 
     order: int
     event_count: int

@@ -28,7 +28,6 @@ class SelectionSummary(msgspec.Struct, array_like=True):
     upcoming_runs: int = 0
     upcoming_schedules: list[str] = []
     examples: list[JobRecord] = []
-    # Release 0.9.0 leaves out the remaining fields.
     by_status: dict[int, int] = {}
     linked: int = 0  # the children and tasks that go with the selected jobs, without being selected themselves
     is_linked_exact: bool = True

@@ -1,4 +1,4 @@
-"""Reads the tallies of bulk actions, and applies the changes that only a group's leader can complete. Both need format 8."""
+"""Reads the tallies of bulk actions, and applies the changes that only a group's leader can complete."""
 
 from __future__ import annotations
 

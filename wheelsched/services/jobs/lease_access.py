@@ -33,7 +33,7 @@ class LeaseAccess:
         return await self._leaders.ask(self._group_of(token[0]), LEASE_COVERS, tenant, token, job_id)
 
     async def job_of(self, tenant: str, token: tuple[bytes, int, int]) -> JobState:
-        """Return the job whose latest attempt, running or not, has this token. Raise `StaleLease` if there is none. It needs format 8."""
+        """Return the job whose latest attempt, running or not, has this token. Raise `StaleLease` if there is none."""
         return await self._leaders.ask(self._group_of(token[0]), LATEST_ATTEMPT, tenant, token)
 
     def _group_of(self, job_id: bytes) -> int:

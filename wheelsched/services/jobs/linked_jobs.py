@@ -41,7 +41,7 @@ class JobChange(Enum):
     EDIT = "edit"  # updating, running or closing it, which affects a flow's tasks
     RERUN = "rerun"  # redriving or clearing it, which also affects the flow or parent that it belongs to
     CANCEL = "cancel"  # this also affects its unfinished descendants
-    DISCARD = "discard"  # from format 8 on, this also affects its finished descendants
+    DISCARD = "discard"  # this also affects its finished descendants
 
 
 class LinkQuery(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from wheelsched.worker.outcomes import Postponement
 DEFAULT_ATTEMPTS: Final = 6
 DEFAULT_TIMEOUT_S: Final = 3_600
 _GROWTH_STEPS_MAX: Final = 150  # The largest factor to this power is still a finite float.
-# Marks a job whose own policy a worker would otherwise take for a default, if the job is stored on format 7.
+# Marks a job of format 7 whose own policy a worker would otherwise take for a default. Only earlier releases add it.
 OWN_POLICY_LABEL: Final = "wheelsched.retry"
 
 
@@ -73,7 +73,7 @@ class RetryRules:
             return end
         return replace(end, retry_after_s=_delay_s(self.policy, claimed.attempt - claimed.attempt_base))
 
-    def could_replace(self, max_attempts: int | None) -> bool:
+    def _could_replace(self, max_attempts: int | None) -> bool:
         """Return whether a job of format 7 with this many attempts appears to lack the task's policy."""
         if not self.policy or max_attempts not in self.default_attempts:
             return False
@@ -81,7 +81,7 @@ class RetryRules:
         return not may_have_policy
 
     def _replaces(self, claimed: ClaimedJob) -> bool:
-        return claimed.defaulted is None and OWN_POLICY_LABEL not in claimed.labels and self.could_replace(claimed.max_attempts)
+        return claimed.defaulted is None and OWN_POLICY_LABEL not in claimed.labels and self._could_replace(claimed.max_attempts)
 
 
 def missing_options(
@@ -90,7 +90,7 @@ def missing_options(
     """Return those of a task's options that a job lacks, as the arguments of `set_defaults`."""
     declared = {"retry": policy, "timeout_s": timeout_s}
     if claimed.defaulted is None:
-        return {}  # the job or the cluster is older than format 8
+        return {}  # the job is older than format 8
     missing = {name: declared[name] for name in claimed.defaulted if declared.get(name)}
     return missing | {name: value for name, value in retentions.items() if getattr(claimed, name) is None}
 

@@ -86,5 +86,5 @@ def check_format(new: Configuration, cluster: dict[str, Any]) -> Iterator[str]:
     if stored_format < OLDEST_SERVED and new.replicas > 1 and cluster["id"]:
         yield (
             f"the cluster uses format {stored_format}, but a rollout to this image needs format {OLDEST_SERVED}; first upgrade to release "
-            "0.9.0 without cluster.format_max, or stop all nodes together: upgrade with --no-hooks, and then delete all pods at once"
+            "0.10.0 without cluster.format_max, or stop all nodes together: upgrade with --no-hooks, and then delete all pods at once"
         )

@@ -18,7 +18,7 @@ class Ledger(msgspec.Struct, array_like=True, frozen=True):
     """Identifies an action's tally, and says how much of it earlier responses have reported."""
 
     number: int  # also the `dedup_id` of the action's commands
-    started_at_ms: int  # 0 on format 7, which has no tallies
+    started_at_ms: int
     reported: BulkTally = msgspec.field(default_factory=BulkTally)
 
 

@@ -13,7 +13,6 @@ export function BulkPreview({ verb, matched, statuses = {}, linked, is_linked_ex
   return html`
     ${byStatus.length > 0 && html`<p>By status: ${byStatus.join(", ")}.${verb === "cancel" && statuses.RUNNING && " Running jobs are only asked to stop."}</p>`}
     ${linked > 0 && html`<p class="notice warn">This also takes ${linkedText(linked, is_linked_exact)}.</p>`}
-    ${linked === undefined && html`<p class="muted">Children and tasks that go with these jobs are not counted until the cluster is on data format 8.</p>`}
     ${upcoming_runs > 0 && html`<p class="notice warn">This includes ${count(upcoming_runs, "upcoming run")} of ${schedules}.</p>`}
     <div class="selection" role="group" aria-label="What would change" tabindex="0">
       <ul>

@@ -18,8 +18,6 @@ const SLICE_MAX = 1000;
 const SLICE_S = 60;
 const TYPED_ABOVE = 1000;
 const RATE_DEFAULT = 5;
-const OLD_NODE =
-  "The jobs were counted by a node of an earlier release, which cannot limit the action to them. Try again on an upgraded node.";
 
 /** `selection`: { job_ids } or { filter }, as the API takes it. `what`: the same in words. */
 export function BulkButton({ verb, selection, what, ...rest }) {
@@ -46,7 +44,6 @@ class Work {
   /** Counts the selected jobs, and returns the work on them. */
   static async count(verb, selection) {
     const { matched, is_exact, preview, start_cursor } = await dryRun(`jobs:${verb}`, { ...selection, dry_run: true, preview: true });
-    if (!start_cursor) throw Object.assign(new Error(OLD_NODE), { title: "Upgrade in progress" });
     const work = Object.assign(new Work(), { matched, isExact: is_exact, preview });
     work.#verb = verb;
     work.#selection = selection;

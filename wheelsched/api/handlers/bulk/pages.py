@@ -144,12 +144,12 @@ class IdPages:
         self.groups = sorted({ids.group_of(job_id, node.settings.cluster.group_count) for job_id in self._job_ids if job_id})
         self.sort_keys: dict[str, str] = {}  # set by `start`
 
-    async def start(self, *, any_status: bool = False) -> IdPosition:
+    async def start(self) -> IdPosition:
         """Decide which jobs the action takes and in which order, and return the position before the first."""
         action = self._action
         self._known = known = await self._look_up(range(len(self._names)))
         found = {index: known[job_id] for index, job_id in enumerate(self._job_ids) if job_id in known}
-        selected = {index: job for index, job in found.items() if any_status or job.status in action.changes}
+        selected = {index: job for index, job in found.items() if job.status in action.changes}
         queues = bulk_order.keyed_queues(self._node, self._request, action.verb)
         sort_keys = {index: key.hex() for index, job in selected.items() if (key := bulk_order.sort_key(action.verb, job, queues))}
         self.sort_keys = {self._names[index]: key for index, key in sort_keys.items()}
