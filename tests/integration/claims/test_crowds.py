@@ -1,4 +1,4 @@
-"""Many tenants' precise jobs are due at one instant. Nodes forecast them, book workers, and claim them as they fire."""
+"""Many tenants' precise jobs are due at one instant. Nodes forecast them, and claim them as they fire."""
 
 import asyncio
 from collections import Counter
@@ -12,11 +12,10 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call, open_api
 from tests.harness.virtual_cluster import CallNetwork, Gone
 from wheelsched.cluster.replication import proposal_queue
-from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import format_instant
 from wheelsched.model.commands import Claim, Fire
 from wheelsched.scheduler import crowd_forecast
-from wheelsched.scheduler.remote import claims
 from wheelsched.scheduler.schedules import early_occurrence_decisions
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -26,7 +25,6 @@ QUEUES, JOBS_PER_QUEUE = [f"q{number}" for number in range(12)], 5
 @pytest.fixture(autouse=True)
 def small_crowds(monkeypatch):
     monkeypatch.setattr(crowd_forecast, "CROWD_MIN", 3)
-    monkeypatch.setattr(claims, "BOOKED_QUEUES_MIN", 2)
     monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 3)
 
 
@@ -224,43 +222,19 @@ async def open_crowd(**options):
 
 
 @pytest.mark.parametrize("wait_s", [20, 0.23], ids=["one poll", "renewed polls"])
-async def test_a_worker_gets_its_jobs_from_all_leaders_in_one_response(claimed_on_fire, wait_s):
+async def test_a_worker_gets_its_jobs_from_all_leaders(wait_s):
     async with open_crowd(wait_s=wait_s) as crowd:
         await crowd.sleep_until(1_000)
         crowd.check_each_started_once()
-        assert len(crowd.responses) == len(QUEUES)
-        assert len(claimed_on_fire) == len(crowd.job_ids)
 
 
-async def test_polls_and_flexible_jobs_wait_for_a_busy_leader(monkeypatch):
-    request = CallNetwork.request
-
-    async def slowly(network, sender, to, method, body, timeout_ms):
-        if method == "deliver" and sender == crowd.cluster.leader_of(0):
-            await asyncio.sleep(0.6)
-        return await request(network, sender, to, method, body, timeout_ms)
-
-    async def is_paused(node):
-        return node.dispatcher.claims.budget.is_paused
-
-    monkeypatch.setattr(CallNetwork, "request", slowly)
-    async with open_crowd() as crowd:
-        other = crowd.cluster.nodes[crowd.cluster.leader_of(0) % 3 + 1]
-        await crowd.sleep_until(550)
-        assert await other.call(is_paused)
-        await crowd.sleep_until(1_200)
-        assert not await other.call(is_paused)
-        crowd.check_each_started_once()
-        assert len(crowd.responses) == len(QUEUES)
-
-
-async def test_leaders_book_no_more_than_a_poll_can_take():
+async def test_leaders_hand_out_no_more_than_a_poll_can_take():
     async with open_crowd(max=2) as crowd:
         await crowd.sleep_until(1_000)
         crowd.check_each_started_once()
 
 
-@pytest.mark.parametrize("offset_ms", [-450, -100], ids=["before the booking", "after the booking"])
+@pytest.mark.parametrize("offset_ms", [-450, -100])
 async def test_changes_in_the_last_half_second_take_effect(offset_ms):
     async with open_crowd() as crowd:
         cancelled, postponed, edited, *_ = crowd.job_ids
@@ -275,7 +249,7 @@ async def test_changes_in_the_last_half_second_take_effect(offset_ms):
         assert [job["payload"] for job in crowd.started if job["job_id"] == edited] == ["new"]
 
 
-async def test_a_booked_poll_may_take_another_job_or_leave_without_costing_an_attempt():
+async def test_a_poll_may_take_another_job_or_leave_without_costing_an_attempt():
     async with open_crowd() as crowd:
         await crowd.sleep_until(-200)
         crowd.workers["q0"].cancel()
@@ -288,20 +262,13 @@ async def test_a_booked_poll_may_take_another_job_or_leave_without_costing_an_at
         crowd.check_each_started_once()
 
 
-@pytest.mark.parametrize("fault", ["booking rejected", "booking's response lost", "booking's response late", "delivery repeated"])
-async def test_a_fault_in_one_nodes_messages_costs_no_attempt(monkeypatch, fault):
+async def test_a_repeated_delivery_costs_no_attempt(monkeypatch):
     request, methods = CallNetwork.request, set()
 
     async def faulty(network, sender, to, method, body, timeout_ms):
-        if 2 in (sender, to) and method == ("deliver" if fault == "delivery repeated" else "book"):
+        if 2 in (sender, to) and method == "deliver":
             methods.add(method)
-            if fault == "booking rejected":
-                raise Unavailable("an older release does not know this method")
-            response = await request(network, sender, to, method, body, timeout_ms)
-            if fault == "booking's response lost":
-                raise OutcomeUnknown("no response")
-            if fault == "booking's response late":
-                return await asyncio.sleep(0.35, response)
+            await request(network, sender, to, method, body, timeout_ms)
         return await request(network, sender, to, method, body, timeout_ms)
 
     monkeypatch.setattr(CallNetwork, "request", faulty)

@@ -1,4 +1,4 @@
-"""A claim whose completions all belong to one other node is forwarded to that node as a whole."""
+"""A claim with completions, whose old and new jobs all belong to another node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,9 @@ from multidict import CIMultiDict
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import Body, _apis
 from wheelsched.cluster.routing.router import PROPOSE
-from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unauthenticated
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
-from wheelsched.services import claims
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -24,20 +22,19 @@ CLAIM = "/v1/queues/q:claim"
 
 
 class Worker:
-    """A worker at a node that does not lead group 0. `rpcs` lists that node's RPCs for claims and completions."""
+    """A worker at a node that does not lead group 0. `intercept` sends that node's RPCs for claims and completions."""
 
     def __init__(self, cluster):
         self.cluster, self.leader = cluster, cluster.leader_of(0)
         self.node = next(node for node in cluster.others(self.leader) if cluster.face(node).dispatcher.led)
-        self.face, self.rpcs = cluster.face(self.node), []
+        self.face = cluster.face(self.node)
         self.send = self.face.leaders._request
         self.intercept = lambda *rpc: self.send(*rpc)
         self.face.leaders._request = self.face.remote_claims._request = self._request
 
     def _request(self, node, method, *rest):
-        if method not in (COMPLETE_AND_CLAIM.name, CLAIM_NOW.name, PROPOSE.name):
+        if method not in (CLAIM_NOW.name, PROPOSE.name):
             return self.send(node, method, *rest)
-        self.rpcs.append(method)
         return self.intercept(node, method, *rest)
 
     async def create(self, count, group=0, **fields):
@@ -46,7 +43,6 @@ class Worker:
         await self.cluster.call(self.cluster.leader_of(group), "POST", "/v1/jobs:batch", {"jobs": jobs})
 
     async def claim(self, count, done=(), outcome="succeeded"):
-        self.rpcs.clear()
         return await self.cluster.call(self.node, "POST", CLAIM, claim_body(count, done, outcome))
 
     async def depth(self):
@@ -71,10 +67,9 @@ async def busy_worker(count=10):
         yield worker, held
 
 
-async def test_one_rpc_completes_and_claims_and_the_response_is_that_of_a_local_claim():
+async def test_the_response_is_that_of_a_local_claim():
     async with busy_worker() as (worker, held):
         answer = await worker.claim(3, held)
-        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
         assert answer["results"] == [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"} for job in held]
         assert [job["payload"] for job in answer["jobs"]] == [3, 4, 5]
         assert all(job.keys() == held[0].keys() and job["labels"] == {"a": "b"} for job in answer["jobs"])
@@ -88,56 +83,22 @@ async def test_the_last_jobs_of_a_node_are_claimed_although_they_do_not_fill_a_c
         assert [result["status"] for result in answer["results"]] == [200] * 3
 
 
-async def test_a_worker_returns_to_the_jobs_of_its_own_node():
-    async with busy_worker() as (worker, held):
-        await worker.create(3, group=worker.face.dispatcher.led[0])
-        answer = await worker.claim(3, held)
-        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
-        assert [(job["payload"], job.get("labels") or None) for job in answer["jobs"]] == [(0, None), (1, None), (2, None)]
-
-
 async def test_a_stale_token_fails_only_its_own_item():
     async with busy_worker() as (worker, held):
         await worker.cluster.call(worker.leader, "POST", f"/v1/attempts/{held[0]['lease_token']}:release", {})
         answer = await worker.claim(3, held)
-        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
         assert [result["status"] for result in answer["results"]] == [409, 200, 200]
         assert len(answer["jobs"]) == 3
-
-
-async def test_the_separate_rpcs_are_used_if_the_peer_rejects_the_combined_one():
-    async with busy_worker() as (worker, held):
-        del worker.cluster.face(worker.leader).leaders._handlers[COMPLETE_AND_CLAIM.name]
-        answer = await worker.claim(3, held)
-        assert worker.rpcs[:2] == [COMPLETE_AND_CLAIM.name, PROPOSE.name]
-        assert [result["status"] for result in answer["results"]] == [200] * 3
-        assert len(answer["jobs"]) == 3
-
-
-@pytest.mark.parametrize(("is_reachable", "status"), [(True, 200), (False, OutcomeUnknown.status)])
-async def test_completions_whose_response_is_lost_are_sent_again_and_never_reported_as_rejected(is_reachable, status):
-    async with busy_worker() as (worker, held):
-
-        async def lose_response(node, method, *rest):
-            if method == COMPLETE_AND_CLAIM.name:
-                await worker.send(node, method, *rest)
-                raise OutcomeUnknown("the connection broke")
-            if not is_reachable:
-                raise Unavailable("not connected")
-            return await worker.send(node, method, *rest)
-
-        worker.intercept = lose_response
-        assert [result["status"] for result in (await worker.claim(3, held))["results"]] == [status] * 3
-        assert (await worker.depth())["SUCCEEDED"] == 3
 
 
 async def test_jobs_are_released_if_the_worker_hangs_up_while_the_response_is_on_its_way():
     async with busy_worker() as (worker, held):
 
-        async def hang_up(*rpc):
-            response = await worker.send(*rpc)
-            claiming.cancel()
-            await asyncio.sleep(0.01)
+        async def hang_up(node, method, *rest):
+            response = await worker.send(node, method, *rest)
+            if method == CLAIM_NOW.name:
+                claiming.cancel()
+                await asyncio.sleep(0.01)
             return response
 
         worker.intercept = hang_up
@@ -149,8 +110,8 @@ async def test_jobs_are_released_if_the_worker_hangs_up_while_the_response_is_on
         assert {job["attempt"] for job in (await worker.claim(7))["jobs"]} == {1}
 
 
-@pytest.mark.parametrize("is_forwarded", [False, True])
-async def test_jobs_are_released_if_an_overloaded_peers_response_arrives_late(is_forwarded):
+@pytest.mark.parametrize("has_completions", [False, True])
+async def test_jobs_are_released_if_an_overloaded_peers_response_arrives_late(has_completions):
     async with busy_worker() as (worker, held):
 
         async def respond_late(node, method, body, timeout_ms):
@@ -162,16 +123,15 @@ async def test_jobs_are_released_if_an_overloaded_peers_response_arrives_late(is
             return response
 
         worker.intercept = respond_late
-        assert (await worker.claim(3, held if is_forwarded else ()))["jobs"] == []
+        assert (await worker.claim(3, held if has_completions else ()))["jobs"] == []
         await asyncio.sleep(6)
-        assert await worker.depth() == {"SUCCEEDED" if is_forwarded else "RUNNING": 3, "QUEUED": 7}
+        assert await worker.depth() == {"SUCCEEDED" if has_completions else "RUNNING": 3, "QUEUED": 7}
 
 
 async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
     async with busy_worker() as (worker, held):
         body = Body(json.dumps(claim_body(3, held)).encode())
         response, _ = await _apis[worker.face].handle("POST", CLAIM, CIMultiDict(Host="127.0.0.1"), body)
-        assert worker.rpcs[-1] == COMPLETE_AND_CLAIM.name
         worker.face.give_back(response.claimed_jobs)
         await asyncio.sleep(1)
         assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}
@@ -191,23 +151,6 @@ async def test_an_old_bulk_backlog_on_one_node_does_not_starve_critical_jobs_on_
             held = (await worker.claim(1, held))["jobs"]
             taken.append((held[0].get("labels") or {}).get("at"))
         assert "own" in taken
-
-
-async def test_a_peer_that_no_longer_leads_the_jobs_rejects_the_claim_at_once():
-    async with busy_worker() as (worker, held):
-        other = next(node for node in worker.cluster.others(worker.leader) if node != worker.node)
-        worker.intercept = lambda node, method, *rest: worker.send(other if method == COMPLETE_AND_CLAIM.name else node, method, *rest)
-        answer = await worker.claim(3, held)
-        assert worker.rpcs[:2] == [COMPLETE_AND_CLAIM.name, PROPOSE.name]
-        assert [result["status"] for result in answer["results"]] == [200] * 3
-
-
-async def test_jobs_whose_json_does_not_fit_between_nodes_are_released(monkeypatch):
-    async with busy_worker() as (worker, held):
-        monkeypatch.setattr(claims, "ANSWER_BYTES_MAX", 3 * len(json.dumps(held[0], separators=(",", ":"))))
-        assert len((await worker.claim(4, held))["jobs"]) == 2
-        await asyncio.sleep(1)
-        assert await worker.depth() == {"SUCCEEDED": 3, "RUNNING": 2, "QUEUED": 5}
 
 
 async def test_jobs_are_released_if_the_token_is_revoked_during_the_rpc(monkeypatch):
