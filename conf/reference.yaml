@@ -183,5 +183,5 @@ auth:
   mode: none
   # File of tokens with full access, one per line. Required if mode is token.
   admin_token_file: ""
-  # Keep a token within its queues. Turn this off only for a rolling upgrade from a release before 0.9.0. (true or false)
+  # A token always stays within its queues, so this must be true. (true or false)
   strict_queues: true

@@ -71,7 +71,6 @@ from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claims import claim_on_fire
 from wheelsched.scheduler.claims.broker import ClaimBroker
 from wheelsched.scheduler.claims.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
-from wheelsched.scheduler.claims.crowd_stages import NEAR_DEADLINE_MS
 from wheelsched.scheduler.crowd_forecast import CrowdForecast
 from wheelsched.scheduler.firing.fire_loop import FireLoop
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
@@ -222,7 +221,6 @@ class Dispatcher:
         self.callbacks = CallbackJobDispatcher(
             lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of, is_contended, recorder.on_sent
         )
-        self.callbacks.stages.is_deadline_near = lambda: self.leases.has_start_deadline_before(clock.wall_ms() + NEAR_DEADLINE_MS)
         self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)
         self.loader = TimerLoader(
             store,

@@ -138,7 +138,6 @@ class CallbackExecutorSession:
         A probe is a callback sent to test whether a target has recovered. One that finds the target unavailable does not count as an
         attempt, so its job is released instead of completed, and keeps its start deadline. The same goes for a call without a token.
         """
-        await self._callbacks.stages.hold_outcomes()
         may_wait = all(end.outcome == Outcome.SUCCEEDED and self._callbacks.may_end_on_beat(end.job_id, end.fencing) for end in ends)
         commands: list[AnyCommand] = []
         for end in ends:

@@ -20,6 +20,4 @@ export const PAYLOAD_BYTES_DEFAULT = 65536;
 export const PAYLOAD_BYTES_MAX = 262144;
 export const PROGRESS_BYTES_MAX = 4096;
 export const RETRY_KEY_PREFIX = "wheelsched-retry:";
-export const TARGET_HEADERS_BYTES_MAX = 8192;
-export const TARGET_HEADERS_MAX = 32;
 export const WAIT_S_MAX = 60;

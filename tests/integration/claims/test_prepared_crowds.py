@@ -1,4 +1,4 @@
-"""A crowd of many tenants' callbacks reaches the executor in stages, and what the node has prepared for it overrides no later change."""
+"""What a node has prepared for a crowd of many tenants' callbacks overrides no later change."""
 
 import asyncio
 import json
@@ -11,7 +11,6 @@ from tests.harness.http import Body, call, open_api
 from wheelsched.api.executor_api import ExecutorRequestHandler
 from wheelsched.core.instants import format_instant
 from wheelsched.scheduler import crowd_forecast
-from wheelsched.scheduler.claims import crowd_stages
 from wheelsched.scheduler.claims.broker import ClaimBroker
 from wheelsched.scheduler.schedules import early_occurrence_decisions
 
@@ -23,7 +22,6 @@ DUE_S = 2.3
 def small_crowds(monkeypatch):
     monkeypatch.setattr(crowd_forecast, "CROWD_MIN", 3)
     monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 3)
-    monkeypatch.setattr(crowd_stages, "FIRST_STAGE_JOBS", 100)
 
 
 def slow_claims(monkeypatch, delay_s):
@@ -35,64 +33,14 @@ def slow_claims(monkeypatch, delay_s):
     monkeypatch.setattr(ClaimBroker, "claim_callbacks", slowly)
 
 
-@pytest.mark.parametrize(
-    ("tenants", "commit_s", "expected"),
-    [
-        (180, 0.02, {0.02: 100, 0.04: 100, 0.06: 100, 0.08: 60}),
-        (180, 0.5, {0.5: 100, 0.55: 100, 0.6: 100, 0.65: 60}),
-        (4, 0.02, {0.02: 360}),
-    ],
-    ids=["one stage at a time", "a slow disk", "a few tenants"],
-)
-async def test_each_stage_gets_a_limited_head_start(monkeypatch, tenants, commit_s, expected):
-    slow_claims(monkeypatch, commit_s)
-    async with open_calling(lambda *_: OK._replace(after_s=0), claims=6) as calling:
-        for number in range(tenants if tenants < 10 else 0):  # so that their hosts take any number of calls
-            await calling.create(tenant=f"t{number}", count=100)
-        await asyncio.sleep(5)
-        calling.calls.clear()
-        for number in range(tenants):
-            await calling.create(tenant=f"t{number}", count=360 // tenants, delay_s=DUE_S)
-        await asyncio.sleep(5)
-        assert Counter(round(made.at_s - 5 - DUE_S, 2) for made in calling.calls) == expected
-        assert {made.attempt for made in calling.calls} == {1}
-
-
-@pytest.mark.parametrize(("deadline_ms", "stage_count"), [(100, 1), (60_000, 4)])
-async def test_no_job_misses_its_start_deadline_by_waiting_for_a_stage(monkeypatch, deadline_ms, stage_count):
+async def test_no_job_misses_its_start_deadline_in_a_crowd(monkeypatch):
     slow_claims(monkeypatch, 0.04)
     async with open_calling(lambda *_: OK, claims=6) as calling:
         for number in range(180):
-            await calling.create(tenant=f"t{number}", count=2, delay_s=DUE_S, start_deadline_ms=deadline_ms)
+            await calling.create(tenant=f"t{number}", count=2, delay_s=DUE_S, start_deadline_ms=100)
         await asyncio.sleep(5)
         assert len(calling.calls) == 360
-        assert len({round(made.at_s, 2) for made in calling.calls}) == stage_count
-
-
-async def test_a_small_claim_that_goes_first_does_not_prevent_the_first_stage(monkeypatch):
-    slow_claims(monkeypatch, 0.02)
-    async with open_calling(lambda *_: OK, claims=0) as calling:
-        for number in range(100):
-            await calling.create(tenant=f"t{number}", count=2, delay_s=DUE_S)
-
-        async def claim(jobs_max):
-            jobs = await calling.service.claim(jobs_max=jobs_max, wait_ms=5_000, worker="executor")
-            return len(jobs), round(calling.now_s - DUE_S, 2)
-
-        assert await asyncio.gather(*map(claim, (10, 100, 100))) == [(10, 0.02), (90, 0.02), (100, 0.04)]
-
-
-@pytest.mark.parametrize(("wait_s", "status"), [(0.5, "RUNNING"), (0.03, "SUCCEEDED")])
-async def test_outcomes_wait_for_the_last_stage_but_only_for_a_while(monkeypatch, wait_s, status):
-    slow_claims(monkeypatch, 0.04)
-    monkeypatch.setattr(crowd_stages, "OUTCOMES_WAIT_S", wait_s)
-    async with open_calling(lambda *_: OK._replace(after_s=0.01), claims=4) as calling:
-        owners = {job_id: f"t{n}" for n in range(150) for job_id in await calling.create(tenant=f"t{n}", count=2, delay_s=DUE_S)}
-        await asyncio.sleep(DUE_S + 0.11)
-        first = calling.calls[0].job_id
-        assert await calling.statuses([first], owners[first]) == {status: 1}
-        await asyncio.sleep(0.1)
-        assert {(await calling.job(*each)).status.name for each in owners.items()} == {"SUCCEEDED"}
+        assert len({round(made.at_s, 2) for made in calling.calls}) == 1
 
 
 @pytest.mark.parametrize(("settings", "spec"), [({}, {}), ({"rate_per_s": 0.1}, {}), ({}, {"start_deadline_ms": 200})])
