@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import job_spec
 from wheelsched.api.codec.job_spec import ValidatedJobCreate, for_queue, parsed_spec
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.model.commands import TRAITS
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 
@@ -33,6 +34,7 @@ def serving_format_7():
             stack.enter_context(patch(f"wheelsched.{module}.OLDEST_SERVED", 7))
         for module in ("cluster.replication.multi_raft", "cluster.routing.router"):
             stack.enter_context(patch(f"wheelsched.{module}.FORMAT_GATED", FORMAT_GATED))
+        stack.enter_context(patch.dict(MultiRaft.__init__.__kwdefaults__, first_format=7))
         stack.enter_context(patch.object(job_spec, "for_queue", without_record_of_defaults))
         stack.enter_context(patch("wheelsched.api.handlers.create_jobs._apply_default_retries", apply_default_retries))
         stack.enter_context(patch("wheelsched.api.codec.fan_out.with_parent_rule", lambda _model, spec: spec))
