@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import time
+from urllib.parse import urlencode
 
 import pytest
 import yaml
@@ -72,6 +73,14 @@ def check_reads(api, story, *, is_restored):
     assert found == []
     if not is_restored:
         assert [api.ok("GET", f"/v1/jobs/{job_id}")["payload"] for job_id in story["last"]] == list(range(20))
+
+
+def check_bulk_actions_match_the_lists(api):
+    """Call this before any change, because a group's first event would hide a fault in how its converted history is read."""
+    for verb, wanted in (("redrive", {"queue": "dead", "status": "DEAD"}), ("cancel", {"queue": "retrying", "status": "RETRYING"})):
+        listed = api.ok("GET", f"/v1/jobs?{urlencode(wanted)}")["jobs"]
+        counted = api.ok("POST", f"/v1/jobs:{verb}", {"filter": wanted | {"status": [wanted["status"]]}, "dry_run": True})
+        assert counted["matched"] == len(listed) > 0, verb
 
 
 def check_keys_replay(api, held):
@@ -305,6 +314,7 @@ def test_a_single_node(format_version, source, tmp_path, call):
         api = Caller(node.start())
         check_formats(api)
         check_reads(api, story, is_restored=source != "directory")
+        check_bulk_actions_match_the_lists(api)
         if "token" in held:
             assert Caller(node.url, held["token"]).call("GET", "/v1/queues")[0] == 200
         check_keys_replay(api, held)
@@ -342,6 +352,7 @@ def test_three_nodes(format_version, source, tmp_path, call):
         start_at(story["ended_ms"])
         check_formats(api)
         check_reads(api, story, is_restored=source != "directory")
+        check_bulk_actions_match_the_lists(api)
         check_keys_replay(api, held)
         check_work_goes_on(api, held)
         if source == "directory":

@@ -40,6 +40,13 @@ class Mark(NamedTuple):
     def of(cls, state: GroupState) -> Mark:
         return cls(state.order, state.event_count, state.watermark_ms, state.fencing, state.time_ms)
 
+    def follows(self, row: AttemptRow) -> bool:
+        """Return whether a transition was recorded before this mark.
+
+        Format 0 had no events, so its rows have the count 0, as their group does until its first event. Only their time can order those.
+        """
+        return row.event_count < self.event_count or (row.event_count == 0 and row.at_ms < self.time_ms)
+
 
 class BulkBound:
     """Reconstructs from a job's history what it was like at a mark. This node must lead the job's group."""
@@ -77,7 +84,7 @@ class BulkBound:
         for span in _VERSION_SPANS:
             start = prefix + max(state.version - span, 0).to_bytes(4, "big")
             rows = [decode_attempt(row) for _, row in self._store.scan(keys.ATTEMPTS, start, keys.prefix_end(prefix), span + 1)]
-            earlier = [row for row in rows if row.event_count < mark.event_count]
+            earlier = [row for row in rows if mark.follows(row)]
             if state.version <= span or any(row.error or not needs_error for row in earlier):
                 break
         return earlier, rows[len(earlier) :]
@@ -102,7 +109,7 @@ class BulkBound:
         if previous_ms + definition.offset_ms <= mark.watermark_ms:
             return False
         row = self._store.get(keys.ATTEMPTS, keys.attempt_key(group, occurrence_id(run.schedule_id, previous_ms), 2))
-        return row is not None and decode_attempt(row).event_count >= mark.event_count
+        return row is not None and not mark.follows(decode_attempt(row))
 
 
 def _status_at(mark: Mark, record: JobRecord, earlier: list[AttemptRow], later: list[AttemptRow]) -> Status:
