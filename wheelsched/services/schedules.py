@@ -41,6 +41,7 @@ from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs.service import TRIES_MAX, schedule_busy
 from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord, ScheduleRunOutcome
 from wheelsched.services.stored_occurrences import StoredOccurrences
+from wheelsched.services.unrecorded_options import as_stored
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -192,7 +193,8 @@ class ScheduleService:
             following = self._first_run(definition, found)
             left_out = None if found is None else self._skipped_by_pause(*found, definition)
             flag = -1 if paused is None else int(paused)
-            return PutSchedule(encode_row(definition), following, create, if_version, flag, author, left_out)
+            wanted = definition if found is None else as_stored(definition, found[0])
+            return PutSchedule(encode_row(wanted), following, create, if_version, flag, author, left_out)
 
         reply = await self._propose_with_retry(tenant, name, command)
         return self._required(tenant, name), reply.count == 1
