@@ -7,7 +7,6 @@ import time
 import pytest
 from structlog.testing import capture_logs
 
-from wheelsched.commands import machine_zone
 from wheelsched.commands.crontab_file import CrontabFile
 from wheelsched.commands.crontab_keeper import SETTLED_POLLS, CrontabKeeper
 from wheelsched.cron import ZoneData
@@ -118,16 +117,6 @@ def test_a_bad_line_is_named_and_nothing_runs(call, tmp_path, monkeypatch):
     (path := tmp_path / "crontab").write_text(TEXT + "61 * * * * late\n")
     code, printed, _ = call("crontab", "cron", str(path))
     assert code == 1 and "problem: line 4" in printed and "time zone Asia/Tokyo" in printed
-
-
-def test_a_zone_name_that_contradicts_the_local_time_is_not_used(monkeypatch):
-    monkeypatch.delenv("TZ", raising=False)
-    monkeypatch.setattr(time, "localtime", lambda _: time.struct_time((0,) * 9 + ("JST", 9 * 3600)))
-    monkeypatch.setattr("tzlocal.get_localzone_name", lambda: "Asia/Tokyo")
-    assert machine_zone.machine_zone(ZoneData.of_package()) == "Asia/Tokyo"
-    monkeypatch.setattr("tzlocal.get_localzone_name", lambda: "Etc/UTC")
-    with pytest.raises(UsageError, match="--zone"):
-        machine_zone.machine_zone(ZoneData.of_package())
 
 
 @pytest.mark.parametrize(

@@ -60,18 +60,38 @@ def is_running(found: ProcessId) -> bool:
 def process_tree(roots: Iterable[int]) -> set[ProcessId]:
     """Return the processes `roots` and all their descendants, including those in another process group or session."""
     tree = {identify(pid) for pid in roots}
-    return tree | {ProcessId(each.pid, each) for root in tree for each in _descendants(root, recursive=True)}
+    return tree | _descendants(tree, recursive=True)
 
 
 def children(pid: int) -> list[int]:
     """Return the pids of a process's own children."""
-    return [child.pid for child in _descendants(identify(pid), recursive=False)]
+    return sorted(child.pid for child in _descendants({identify(pid)}, recursive=False))
 
 
-def _descendants(root: ProcessId, *, recursive: bool) -> list[psutil.Process]:
-    with suppress(psutil.Error):
-        return [] if root.process is None else root.process.children(recursive)
-    return []
+def _descendants(roots: set[ProcessId], *, recursive: bool) -> set[ProcessId]:
+    processes = [root.process for root in roots if root.process is not None]
+    found: set[ProcessId] = set()
+    if sys.platform != "linux":
+        for process in processes:
+            with suppress(psutil.Error):
+                found.update(ProcessId(child.pid, child) for child in process.children(recursive))
+    elif processes:
+        by_parent, parents = _pids_by_parent(), [process.pid for process in processes]
+        while parents:
+            pids = by_parent.pop(parents.pop(), [])
+            found.update(child for child in map(identify, pids) if child.process is not None)
+            parents += pids if recursive else ()
+    return found
+
+
+def _pids_by_parent() -> dict[int, list[int]]:
+    """List the readable processes on Linux. psutil's `children` needs /proc/stat and every process, which a hardened service lacks."""
+    by_parent: dict[int, list[int]] = {}
+    for pid in psutil.pids():
+        with suppress(OSError, IndexError):
+            parent = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+            by_parent.setdefault(parent, []).append(pid)
+    return by_parent
 
 
 def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
