@@ -218,6 +218,18 @@ def test_a_soft_timeout_does_not_repeat_acknowledged_work(node, kind):
     assert node.client.jobs.get(job.job_id).last_error["type"] == "worker_lost"
 
 
+@pytest.mark.parametrize(("retry_on", "status"), [(Exception, "RETRYING"), (SoftTimeout, "RETRYING"), (OSError, "DEAD"), ((), "DEAD")])
+def test_a_soft_timeout_is_retried_if_retry_on_names_it_or_exception(node, retry_on, status):
+    app = App()
+
+    @app.task("q", soft_timeout_s=0.01, retry_on=retry_on)
+    async def handle(job):
+        await asyncio.Event().wait()
+
+    handle.create_blocking()
+    assert node.work_off(app)[0].status == status
+
+
 def test_a_timeout_of_the_handlers_own_is_retried_after_an_acknowledgement(node):
     app = App()
 
