@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.e2e.test_django_worker import append
-from tests.e2e.test_examples import django_on, postgres, wait_finished
+from tests.e2e.test_examples import DJANGO_PYTHON, Project, django_on, postgres, wait_finished
 from wheelsched.client import Client
 
 __all__ = ["postgres"]
@@ -112,3 +112,26 @@ def test_a_relayed_result_is_found_with_each_kind_of_token(tmp_path, postgres, m
     project.environment["WHEELSCHED_URL"] = node.url
     project.run("manage.py", "migrate")
     assert project.run("manage.py", "shell", "-c", READ_AROUND_THE_RELAY.format(accesses)).count("status FAILED") == 3
+
+
+DATA_MIGRATION = """
+from django.db import migrations
+from shop.tasks import count_orders
+
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial"), %s]
+    operations = [migrations.RunPython(lambda *_: count_orders.enqueue(""))]
+"""
+
+
+@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+def test_a_migration_that_enqueues_is_told_the_dependency_that_it_needs(tmp_path, postgres, database):
+    project = django_on(postgres, tmp_path) if database == "postgresql" else Project("django_shop", tmp_path, DJANGO_PYTHON)
+    (migration := project.folder / "shop/migrations/0002_count.py").write_text(DATA_MIGRATION % "")
+    last_line = project.run("manage.py", "migrate", exit_code=1).splitlines()[-1]
+    assert "has no table wheelsched_outbox" in last_line
+    migration.write_text(DATA_MIGRATION % last_line[last_line.index("(") : last_line.index(")") + 1])
+    project.run("manage.py", "migrate")
+    count = "from wheelsched.django.models import OutboxRow; print('rows:', OutboxRow.objects.count())"
+    assert "rows: 1" in project.run("manage.py", "shell", "-c", count)

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, OperationalError, ProgrammingError, connections, transaction
 from django.db.models import F, Q
 from django.db.models.lookups import IsNull
 from django.utils import timezone
@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 # At a higher isolation level, InnoDB also locks the gap at the end of the table, which blocks the application's inserts.
 _FIRST_STATEMENTS: Final = {"postgresql": TUNE_POSTGRESQL, "mysql": "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"}
+_UNDEFINED_TABLE: Final = "42P01"
 
 
 def create_on_commit(*jobs: NewJob, using: str | None = None) -> None:
@@ -47,9 +48,25 @@ def _insert(alias: str, rows: Sequence[NewRow]) -> None:
     now = connection.ops.adapt_datetimefield_value(timezone.now())
     start = f"INSERT INTO {connection.ops.quote_name(DEFAULT_TABLE)} (idempotency_key, ordering_key, body, created_at) VALUES "
     with transaction.atomic(using=alias, savepoint=False), connection.cursor() as cursor:
-        for group in split_inserts(rows):
-            values = [value for row in group for value in (row["idempotency_key"], row["ordering_key"], row["body"], now)]
-            cursor.execute(start + ", ".join(["(%s, %s, %s, %s)"] * len(group)), values)
+        try:
+            for group in split_inserts(rows):
+                values = [value for row in group for value in (row["idempotency_key"], row["ordering_key"], row["body"], now)]
+                cursor.execute(start + ", ".join(["(%s, %s, %s, %s)"] * len(group)), values)
+            return
+        except (OperationalError, ProgrammingError) as error:
+            if not _lacks_table(connection, error):
+                raise
+    # Inside the block, this would mark the transaction as broken, and a migration on SQLite would report only that.
+    raise ImproperlyConfigured(
+        f"the database {alias!r} has no table {DEFAULT_TABLE}; run manage.py migrate, "
+        "and add ('wheelsched', '0003_utf8mb4') to the dependencies of any migration that enqueues"
+    )
+
+
+def _lacks_table(connection: Any, error: Error) -> bool:
+    if connection.vendor == "postgresql":  # It runs no further query in a failed transaction.
+        return _UNDEFINED_TABLE in (getattr(error.__cause__, "sqlstate", None), getattr(error.__cause__, "pgcode", None))
+    return DEFAULT_TABLE not in connection.introspection.table_names()
 
 
 @functools.cache

@@ -2,13 +2,39 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from wheelsched.django.conf import get_outbox_databases
+
+# The connections whose transactions enclose a running `on_commit` callback of another database. Each belongs to one thread.
+_around_callbacks: Final[set[Any]] = set()
+
+
+@functools.cache
+def watch_commit_callbacks() -> None:
+    """Let an `on_commit` callback enqueue while other databases' transactions are still open, as under `ATOMIC_REQUESTS`.
+
+    The application has chosen the commit to wait for. Django has no signal for its callbacks, so this wraps the method that runs them.
+    """
+    run_callbacks = BaseDatabaseWrapper.run_and_clear_commit_hooks
+
+    @functools.wraps(run_callbacks)
+    def run(committed: Any) -> None:
+        opened = connections.all(initialized_only=True) if committed.run_on_commit else ()
+        around = {connection for connection in opened if _has_transaction(connection)}
+        _around_callbacks.update(around)
+        try:
+            run_callbacks(committed)
+        finally:
+            _around_callbacks.difference_update(around)
+
+    BaseDatabaseWrapper.run_and_clear_commit_hooks = run
 
 
 def choose_database(*, preferred: str | None = None) -> str:
@@ -48,9 +74,15 @@ def own_atomic_block(connection: Any) -> Any:
 def _find_transaction() -> str | None:
     """Return the alias of a database in which the application has begun a transaction."""
     for connection in connections.all(initialized_only=True):
-        if _defers_commits(connection) and (connection.in_atomic_block or not _is_idle(connection.connection)):
+        if _has_transaction(connection):
             return str(connection.alias)
     return None
+
+
+def _has_transaction(connection: Any) -> bool:
+    """Return whether the application has begun a transaction, other than one that encloses the running `on_commit` callback."""
+    is_open = _defers_commits(connection) and (connection.in_atomic_block or not _is_idle(connection.connection))
+    return is_open and connection not in _around_callbacks
 
 
 def _defers_commits(connection: Any) -> bool:

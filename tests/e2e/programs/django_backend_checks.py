@@ -149,6 +149,19 @@ class Transactions(WithNode, TransactionTestCase):
                 get_client().jobs.create_many([ship.new(3)])
         self.node.assert_created(ship, count=4)
 
+    def test_a_commit_callback_enqueues_while_another_databases_transaction_is_open(self):
+        def enqueue():
+            with transaction.atomic():  # A transaction that begins in the callback still counts.
+                self.assertRaisesRegex(transaction.TransactionManagementError, "'default'", ship.delay, 1)
+            ship.delay(2)
+            ship.delay_on_commit(3)
+
+        with with_outboxes("default"), transaction.atomic(using="orders"):  # ATOMIC_REQUESTS nests two databases like this.
+            with transaction.atomic():
+                transaction.on_commit(enqueue)
+            self.assertRaisesRegex(transaction.TransactionManagementError, "'orders'", ship.delay, 4)
+        self.node.assert_created(ship, count=2)
+
     def test_a_job_cannot_be_cancelled_by_a_transaction_that_may_roll_back(self):
         ship.options(job_key="k", delay_s=60).delay(1)
         with rolled_back("default"):
