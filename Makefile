@@ -106,8 +106,8 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 	@echo "== the tests that need the machine to themselves"
 	$(if $(ALONE_SELECTED),$(PYTHON) -m pytest -q --durations=5 -m alone $(ALONE_SELECTED))
 
-# Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
-# It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
+# Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="unit mutants" runs only those.
+# It skips a part that has passed for this release, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
 release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP))
 	@VENV=$(VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
 	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(if $(filter-out 0,$(COMMIT)),--commit) $(PARTS)

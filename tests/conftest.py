@@ -42,6 +42,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.enviro
 START_MS = 1_767_413_106_007
 
 SLOW_FILE_MARK = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.slow\b", re.MULTILINE)
+# What a file uses if `WHEELSCHED_TEST_ALL` gives its tests more seeds, examples or time zones than they have in CI.
+SAMPLING = re.compile(r"\b(share|fresh_seeds?)\(|WHEELSCHED_TEST_(ALL|ZONES)")
 
 # name -> (native module, plain-Python module); a test that asks for `<name>_twin` runs once with each.
 TWINS = {
@@ -57,6 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
     config.addinivalue_line("markers", "linux: needs /proc, /dev/full or loopback addresses beside 127.0.0.1; skipped elsewhere")
+    config.addinivalue_line("markers", "sampled: its file runs only some of its cases in CI; this mark is added by itself")
     config.addinivalue_line("markers", "load_benchmark: belongs to the part `load-benchmarks` of `make release-check`")
     config.addinivalue_line("markers", "instruction_benchmark: belongs to the part `instructions` of `make release-check`")
     allow_open_files()
@@ -73,6 +76,11 @@ def _is_slow_by_default(file: Path) -> bool:
     return file.parent.parent == Path(__file__).parent and file.parent.name in ("e2e", "sim")
 
 
+@functools.cache
+def _is_sampled(file: Path) -> bool:
+    return SAMPLING.search(file.read_text(encoding="utf-8")) is not None
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare `make test` the imports of the files that have only slow tests, which include browsers, frameworks and database drivers."""
     if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
@@ -85,7 +93,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Decide which tests `make test` leaves to `make test-slow`, and keep each file of end-to-end tests on one xdist worker."""
+    """Mark the tests for `make test-slow` and the release check, and keep each file of end-to-end tests on one xdist worker."""
     seen: set[str] = set()
     for item in items:
         function = item.nodeid.partition("[")[0]
@@ -93,6 +101,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         seen.add(function)
         if is_slow:
             item.add_marker(pytest.mark.slow)
+        if _is_sampled(item.path):
+            item.add_marker(pytest.mark.sampled)
         if item.path.parent.name == "e2e" and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
 

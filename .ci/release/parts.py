@@ -3,7 +3,7 @@
 A part fails after an hour, and shares the machine with two others, so divide one that takes more than 20 minutes by itself.
 """
 
-from release.part import WHOLE_TREE, Part
+from release.part import Part
 
 PYTHON = "$VENV/bin/python"
 MAKE = "make VENV=$VENV"
@@ -11,6 +11,7 @@ PYTEST = f"{PYTHON} -m pytest -q --durations=5"
 PYTEST_PARALLEL = f"{PYTEST} -n 3 --dist loadgroup"
 IN_FULL = "WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1"
 SOAK = f"{IN_FULL} {PYTEST} -m 'soak and not alone'"
+BEYOND_CI = f"{IN_FULL} {PYTEST_PARALLEL} -m 'soak or sampled'"
 SIM = f"{PYTHON} -m tests.sim"
 
 CELERY = "tests/e2e/test_celery*.py"
@@ -35,36 +36,6 @@ TYPESCRIPT_BUILD, EXECUTABLE_BUILD, APT, POD_IMAGES = "sdk/typescript/dist", "bu
 RELEASE_EXTRA = f"{MAKE} $VENV/.extra-release"
 BINARY_EXTRAS = f"{MAKE} $VENV/.extra-{{binary,notify,otel}}"
 
-# The inputs of the parts that read no page of the manual.
-CODE = (*WHOLE_TREE, ":!*.md")
-# The rules and rows behind the compiled parsers and the schedules.
-ENGINE = ("wheelsched/engine", "wheelsched/model")
-PARSERS = (
-    *ENGINE,
-    "wheelsched/_native",
-    "wheelsched/api/codec",
-    "wheelsched/api/connection.py",
-    "wheelsched/api/handlers/create_jobs.py",
-    "wheelsched/**/*fast_path.py",
-    "wheelsched/core/schemas/strict_json.py",
-    "wheelsched/core/limits.py",
-    ".ci/address-sanitizer",
-)
-# The inputs of the parts that test packaging, platforms and frameworks. Other parts test the node behind them.
-STARTING = ("wheelsched/cli", "wheelsched/runtime", "wheelsched/core/settings.py")
-OPERATING = (*STARTING, "wheelsched/node", "wheelsched/cluster", "wheelsched/services/backup")
-WORKER = ("wheelsched/client", "wheelsched/worker", "wheelsched/leasing", "sdk/python")
-LAPTOP = (*STARTING, *WORKER, "wheelsched/store", "wheelsched/executor", "wheelsched/testing", "tests/platforms", "README.md")
-SYSTEMD_GUIDES = tuple(f"docs/{name}.md" for name in ("backups", "crontab", "deploying", "executable", "upgrading"))
-PODS = (*OPERATING, "wheelsched/client", "conf/helm", "conf/container", "docs/operate/kubernetes.md", "tests/pods", ".ci/pods-test")
-CELERY_APPLICATIONS = (
-    "wheelsched/celery",
-    "wheelsched/client",
-    "wheelsched/leasing",
-    "tests/harness/celery_applications.py",
-    ".ci/celery-applications",
-)
-
 
 def without(*paths: str) -> str:
     return f"$(printf -- '--ignore=%s ' {' '.join(paths)})"
@@ -73,38 +44,28 @@ def without(*paths: str) -> str:
 def on_pods(name: str, summary: str, files: str) -> Part:
     command = f"{MAKE} pods-test ARGS='{files}'"
     uses = (POD_IMAGES, TYPESCRIPT_BUILD, APT)
-    return Part(name, f"{summary} It needs root and micromamba.", command, inputs=PODS, tests=files, uses=uses, prepare=RELEASE_EXTRA)
+    return Part(name, f"{summary} It needs root and micromamba.", command, uses=uses, prepare=RELEASE_EXTRA)
 
 
 PARTS = [
     Part(
         "unit",
-        "The unit and contract tests with all their seeds and time zones.",
-        f"{IN_FULL} {PYTEST_PARALLEL} tests/{{unit,contract,public}}",
-        inputs=(".",),
+        "The further seeds, sizes and time zones of the unit and contract tests.",
+        f"{BEYOND_CI} tests/{{unit,contract,public}}",
         prepare=f"{MAKE} $VENV/.extra-dev",
         protects_data=True,
     ),
     Part(
         "integration",
-        "The integration tests with all their seeds, and the example's tests.",
-        f"{IN_FULL} {PYTEST_PARALLEL} tests/integration examples {without(BENCHMARKS, MONTH)}",
-        tests="tests/integration",
+        "The further seeds and sizes of the integration tests.",
+        f"{BEYOND_CI} tests/integration {without(BENCHMARKS, MONTH)}",
         protects_data=True,
     ),
-    Part("check-month", "A simulated month of incidents, which the check must report.", f"{IN_FULL} {PYTEST} {MONTH}", tests=MONTH),
+    Part("check-month", "A simulated month of incidents, which the check must report.", f"{IN_FULL} {PYTEST} {MONTH}"),
     Part(
         "properties",
         "Thousands of examples for each property.",
         f"HYPOTHESIS_PROFILE=thorough {PYTEST_PARALLEL} -m hypothesis {IN_PROCESS}",
-        tests=IN_PROCESS,
-    ),
-    Part(
-        "plain",
-        "The unit, contract and integration tests without compiled code.",
-        f"WHEELSCHED_PURE=1 {PYTEST_PARALLEL} {IN_PROCESS} {without(BENCHMARKS)}",
-        tests=IN_PROCESS,
-        prepare=f"{MAKE} $VENV/.extra-dev",
     ),
     Part(
         "latest",
@@ -121,86 +82,64 @@ PARTS = [
         "sanitizer",
         "The compiled modules under AddressSanitizer, with all the generated examples.",
         f"{IN_FULL} .ci/address-sanitizer",
-        inputs=(
-            *PARSERS,
-            "tests/conftest.py",
-            "tests/support/fixtures.py",
-            "tests/integration/jobs/test_batches.py",
-            *(f"tests/contract/test_native_{name}.py" for name in ("batches", "heads", "rows")),
-        ),
         protects_data=True,
     ),
     Part(
         "simulations",
         "The simulators' tests with all their seeds.",
         f"{IN_FULL} {PYTEST_PARALLEL} tests/sim {without(MEMBERSHIP, QUIET)}",
-        tests="tests/sim",
         protects_data=True,
     ),
     Part(
         "quiet",
         "Thousands of single faults in a quiet cluster, after which a due job must start.",
         f"{IN_FULL} {PYTEST_PARALLEL} {QUIET}",
-        tests=QUIET,
         protects_data=True,
     ),
     Part(
         "membership",
         "New seeds of the membership simulation.",
         f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}",
-        tests=MEMBERSHIP,
-        inputs=CODE,
         protects_data=True,
     ),
-    Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", tests="", inputs=CODE, protects_data=True),
+    Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", protects_data=True),
     Part(
         "raft-mutants",
         "The same for the Raft core.",
         f"{SIM} raft-mutants",
-        inputs=(
-            "wheelsched/raft",
-            "wheelsched/core/invariants.py",
-            "tests/sim/__main__.py",
-            "tests/sim/raft_mutants.py",
-            "tests/vectors/raft",
-        ),
         protects_data=True,
     ),
-    Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", tests="", inputs=CODE, protects_data=True),
+    Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", protects_data=True),
     Part(
         "handlers",
         "More generated handlers, and every outcome of an attempt in a process pool.",
         f"{IN_FULL} {PYTEST_PARALLEL} tests/attempts",
-        tests="tests/attempts",
     ),
-    Part("celery", "The other pools, brokers and sizes of the Celery tests.", f"{SOAK} {CELERY}", tests=CELERY),
+    Part("celery", "The other pools, brokers and sizes of the Celery tests.", f"{SOAK} {CELERY}"),
     Part(
         "releases",
         "The recorded data of each format, and upgrades under load.",
         f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}",
-        tests=RELEASES,
         protects_data=True,
     ),
     Part(
         "faults",
         "Many more kills, hang-ups and broken links.",
         f"E2E_CRASH_ROUNDS=${{ROUNDS:-60}} E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_FLOW_KILLS=20 {IN_FULL} {PYTEST} {FAULTS}",
-        tests=FAULTS,
         alone=True,
         protects_data=True,
     ),
-    Part("clients", "The generated Go and Java clients.", f"{IN_FULL} {PYTEST} {CLIENTS}", tests=CLIENTS),
-    Part("callbacks", "Large backlogs of callbacks, and a real Apache.", f"{SOAK} {CALLBACKS}", tests=CALLBACKS, packages="apache2-bin"),
-    Part("oauth", "Callbacks whose OAuth tokens are rejected or revoked.", f"{SOAK} {OAUTH}", tests=OAUTH),
-    Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}", tests=NOTIFICATIONS),
-    Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}", tests=CLOCKS, protects_data=True),
-    Part("copies", "Large copies of jobs and exports of schedules.", f"{SOAK} {COPIES}", tests=COPIES),
-    Part("storage", "Full disks, backups, erasure and deletion by age.", f"{SOAK} {STORAGE}", tests=STORAGE, protects_data=True),
+    Part("clients", "The generated Go and Java clients.", f"{IN_FULL} {PYTEST} {CLIENTS}"),
+    Part("callbacks", "Large backlogs of callbacks, and a real Apache.", f"{SOAK} {CALLBACKS}", packages="apache2-bin"),
+    Part("oauth", "Callbacks whose OAuth tokens are rejected or revoked.", f"{SOAK} {OAUTH}"),
+    Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}"),
+    Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}", protects_data=True),
+    Part("copies", "Large copies of jobs and exports of schedules.", f"{SOAK} {COPIES}"),
+    Part("storage", "Full disks, backups, erasure and deletion by age.", f"{SOAK} {STORAGE}", protects_data=True),
     Part(
         "processes",
         "The remaining long tests of real processes, such as the console, crontabs and the cluster demo.",
         f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS, CLOCKS, COPIES, STORAGE)}",
-        tests="tests/e2e",
         uses=(TYPESCRIPT_BUILD,),
         protects_data=True,
     ),
@@ -208,21 +147,18 @@ PARTS = [
         "alone",
         "The long tests that a busy machine would fail, such as Celery on a cluster.",
         f"{IN_FULL} {PYTEST} -m 'soak and alone' tests/e2e",
-        tests="tests/e2e",
         alone=True,
     ),
     Part(
         "drill",
         "The drill with a new seed, and against a release whose faults it must find.",
         f"{IN_FULL} {PYTEST} -m soak tests/drill",
-        tests="tests/drill",
         protects_data=True,
     ),
     Part(
         "zones",
         "The loss of a zone, which must lose no job.",
         f"{IN_FULL} {PYTEST} -m soak -k zones {BENCHMARKS}",
-        tests=BENCHMARKS,
         alone=True,
         protects_data=True,
     ),
@@ -230,13 +166,11 @@ PARTS = [
         "fuzz-http",
         "Generated and damaged HTTP requests.",
         f"E2E_SCHEMA_EXAMPLES=100 E2E_SOCKET_ROUNDS=20000 {PYTEST_PARALLEL} {HTTP_FUZZERS}",
-        tests=HTTP_FUZZERS,
     ),
     Part(
         "fuzz",
         "Ten minutes of libFuzzer on the compiled parsers.",
         ".ci/address-sanitizer fuzz 10",
-        inputs=(*PARSERS, "tests/fuzz", "tests/fuzz/request_parsers.py"),
         prepare=f"{MAKE} $VENV/.extra-fuzz",
         packages="clang libclang-rt-dev",
     ),
@@ -244,24 +178,14 @@ PARTS = [
         "cron-year",
         "A virtual year of schedules.",
         f"{SIM} cron-year",
-        inputs=(
-            *ENGINE,
-            "wheelsched/cron",
-            "wheelsched/scheduler/schedules",
-            "wheelsched/scheduler/structures",
-            "wheelsched/services/schedules.py",
-            "tests/sim/__main__.py",
-            "tests/sim/cron_year.py",
-        ),
     ),
-    Part("alerts", "The alerts in a real Prometheus. It needs root.", f"unshare -m {SIM} alerts", tests=""),
+    Part("alerts", "The alerts in a real Prometheus. It needs root.", f"unshare -m {SIM} alerts"),
     Part(
         "executable",
         "The longer checks of the single executable. It needs root.",
         f"{IN_FULL} {MAKE} binary-test",
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
-        inputs=(*STARTING, "conf/executable", "tests/release/check_executable.py", "docs/operate/deploying.md"),
     ),
     Part(
         "image",
@@ -269,7 +193,6 @@ PARTS = [
         f"{MAKE} image-test",
         prepare=RELEASE_EXTRA,
         packages="buildah debootstrap",
-        inputs=(*STARTING, "conf/container", "conf/compose", "tests/release/check_image.py"),
     ),
     Part(
         "systemd",
@@ -278,7 +201,6 @@ PARTS = [
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
         packages="mmdebstrap",
-        inputs=(*OPERATING, "conf", "wheelsched/commands", "tests/release/check_systemd.py", *SYSTEMD_GUIDES),
     ),
     on_pods("pods-clients", "Clients and workloads on real pods.", "tests/pods/check_failover.py tests/pods/check_workloads.py"),
     on_pods("pods-procedures", "The Kubernetes guide's rollout, restore, upgrade and rollback.", "tests/pods/check_procedures.py"),
@@ -291,64 +213,43 @@ PARTS = [
         f"{MAKE} windows-test",
         uses=(APT,),
         prepare=RELEASE_EXTRA,
-        inputs=(*LAPTOP, ".ci/windows-test", ".ci/emulation.sh"),
     ),
-    Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms", inputs=LAPTOP),
+    Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms"),
     Part(
         "arm64",
         "The golden logs and a compiled node on arm64, under QEMU.",
         f"{MAKE} arm-test",
         uses=(APT,),
         prepare=RELEASE_EXTRA,
-        inputs=(*ENGINE, "tests/platforms", "tests/unit/engine/test_golden_logs.py", ".ci/arm-test", ".ci/emulation.sh"),
     ),
     Part(
         "may-stop",
         "A thousand faulty clusters, in which a node stops once --may-stop agrees.",
         f"{SIM} may-stop --seeds 1000",
-        tests="",
-        inputs=CODE,
         protects_data=True,
     ),
     Part(
         "celery-canvas",
         "Celery's own integration tests of chains, groups and chords.",
         ".ci/celery-applications celery t/integration/test_canvas.py",
-        inputs=CELERY_APPLICATIONS,
     ),
     Part(
         "celery-suite",
         "Celery's other integration tests.",
         ".ci/celery-applications celery t/integration --ignore t/integration/test_canvas.py",
-        inputs=CELERY_APPLICATIONS,
     ),
     Part(
         "wagtail",
         "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.",
         ".ci/wagtail",
-        inputs=(
-            *WORKER,
-            "wheelsched/django",
-            "wheelsched/outbox",
-            "tests/release/*wagtail*",
-            "tests/release/check_wagtail.py",
-            ".ci/wagtail",
-        ),
     ),
     Part(
         "node-frameworks",
         "The examples for Express, Fastify, NestJS, Next.js and Jest, built for production.",
         ".ci/node-frameworks",
         uses=(TYPESCRIPT_BUILD,),
-        inputs=(
-            "sdk/typescript",
-            "docs/guides/typescript.md",
-            "tests/release/node_frameworks",
-            "tests/release/check_node_frameworks.py",
-            ".ci/node-frameworks",
-        ),
     ),
-    Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow", inputs=CELERY_APPLICATIONS),
+    Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow"),
     # These check the benchmarks' scripts, so they run before measuring.
     Part(
         "load-benchmarks",

@@ -46,7 +46,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: matrix.packages != ''
         run: apt-get update && apt-get install -y --no-install-recommends ${{ matrix.packages }}
-      # Many parts draw new seeds or install the latest packages, so they are worth running on an unchanged tree.
+      # A recorded pass would skip the part until the next version. Many parts draw new seeds or install the latest packages.
       - run: .ci/run make release-check FORCE=1 PARTS=${{ matrix.part }}
       - if: always()
         uses: actions/upload-artifact@v4

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -16,17 +17,11 @@ from tests.harness.releases import ROOT
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FILES = {
     ".gitignore": "build/\n__pycache__/\n",
-    "requirements.lock": "library==1\n",
     ".ci/release/results.jsonl": "",
-    "src/a.py": "",
+    "wheelsched/__init__.py": '__version__: Final = "1.0.0"\n',
+    "wheelsched/engine/jobs.py": "",
     "other/b.py": "",
-    "tests/__init__.py": "",
-    "tests/test_a.py": "from tests import helper\n",
-    "tests/helper.py": "def run():\n    from tests.deeper import value\n",
-    "tests/deeper.py": "value = 1\n",
-    "tests/test_b.py": "",
 }
-A_INPUTS = ("src", "tests/test_a.py")
 # A part that waits like this runs until the test creates the file.
 WAIT = "until [[ -e build/go ]]; do sleep 0.02; done"
 
@@ -34,16 +29,11 @@ WAIT = "until [[ -e build/go ]]; do sleep 0.02; done"
 class Checkout:
     def __init__(self, root: Path):
         self.root = root
-        self.environment = {"PATH": os.environ["PATH"], "VENV": "build/venv"}
-        self.set_python("3.14.0")
+        self.environment = {"PATH": os.environ["PATH"]}
 
     def write(self, name, text):
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
-
-    def set_python(self, version):
-        self.write("build/venv/bin/python", f"#!/bin/sh\necho {version}\n")
-        (self.root / "build/venv/bin/python").chmod(0o755)
 
     def declare(self, **parts):
         """Declare parts by their fields. Each notes its start, then runs its `command` if it has one, and notes its end."""
@@ -95,7 +85,7 @@ def checkout(tmp_path):
     shutil.copy(ROOT / ".ci/release-check", made.root / ".ci")
     for name, text in FILES.items():
         made.write(name, text)
-    made.declare(a={"inputs": A_INPUTS}, b={"inputs": ("other",)})
+    made.declare(a={"protects_data": True}, b={})
     made.git("init", "-q")
     made.git("config", "user.name", "test")
     made.git("config", "user.email", "test@example.org")
@@ -109,7 +99,7 @@ def test_a_pass_is_recorded_and_skipped_until_the_run_is_forced(checkout):
     assert checkout.run() == ["a", "b"]
     assert {(each["part"], each["outcome"], each["commit"]) for each in checkout.results()} == {(name, "passed", commit) for name in "ab"}
     assert checkout.run() == []
-    assert f"a: skipped, because none of its inputs changed since it passed at {commit} on " in checkout.output
+    assert f"a: skipped, because it passed at {commit} on " in checkout.output
     assert checkout.run("--force", "b") == ["b"]
     assert [(each["part"], each["commit"]) for each in checkout.results()] == [("a", commit), ("b", commit)]
 
@@ -153,62 +143,34 @@ def test_a_part_fails_at_its_time_limit(checkout):
     assert [each["outcome"] for each in checkout.results()] == ["timed out"]
 
 
-CHANGES = {
-    "an uncommitted edit": (lambda it: it.write("src/a.py", "edited"), "a", "files"),
-    "a committed edit": (lambda it: (it.write("src/a.py", "edited"), it.commit()), "a", "files"),
-    "an untracked file": (lambda it: it.write("src/new.py", ""), "a", "files"),
-    "a deleted file": (lambda it: (it.root / "src/a.py").unlink(), "a", "files"),
-    "its test": (lambda it: it.write("tests/test_a.py", "from tests import helper  # edited"), "a", "files"),
-    "a helper's helper": (lambda it: it.write("tests/deeper.py", "value = 2"), "a", "files"),
-    "a pinned package": (lambda it: it.write("requirements.lock", "library==2"), "ab", "files"),
-    "its command": (lambda it: it.declare(a={"inputs": A_INPUTS, "command": ":"}, b={"inputs": ("other",)}), "a", "definition"),
-    "Python": (lambda it: it.set_python("3.14.1"), "ab", "Python"),
-    "a test's size": (lambda it: it.environment.update(E2E_CRASH_ROUNDS="1"), "ab", "environment variables"),
-    "another test": (lambda it: (it.write("tests/test_b.py", "edited"), it.commit()), "", None),
-}
-
-
-@pytest.mark.parametrize(("change", "repeated", "kind"), CHANGES.values(), ids=CHANGES)
-def test_a_change_repeats_exactly_the_parts_whose_input_it_is(checkout, change, repeated, kind):
+def test_a_pass_holds_until_the_next_version(checkout):
     checkout.run()
-    change(checkout)
-    assert checkout.run() == list(repeated)
-    assert all(f"{name}: will run, because its {kind} changed since it passed" in checkout.output for name in repeated)
-
-
-def test_by_default_the_inputs_are_the_whole_tree_without_other_parts_entries(checkout):
-    checkout.declare(a={})
-    checkout.run()
-    checkout.declare(a={}, b={})
-    checkout.write("output.log", "")
-    assert checkout.run() == ["b"]
-    checkout.write("anywhere/new.txt", "")
+    checkout.write("other/b.py", "edited")
+    checkout.commit()
+    assert checkout.run() == []
+    checkout.write("wheelsched/__init__.py", '__version__: Final = "1.1.0"\n')
     assert checkout.run() == ["a", "b"]
+    assert "b: will run, because it has no result for 1.1.0 yet" in checkout.output
 
 
-def test_the_repair_of_a_test_repeats_only_the_parts_that_run_or_import_it(checkout):
-    checkout.declare(a={"tests": "tests/test_{a,c}.py"}, b={"tests": "tests/test_b*"}, neither={"tests": ""}, both={})
+def test_a_change_to_the_code_that_stores_data_repeats_the_parts_that_protect_it(checkout):
     checkout.run()
-    checkout.write("tests/test_a.py", "def helper(): ...")
-    assert checkout.run() == ["a", "both"]
-    checkout.write("tests/test_b.py", "from tests.test_a import helper")
+    checkout.write("wheelsched/engine/jobs.py", "edited")
+    assert checkout.run() == ["a"]
+    assert "a: will run, because wheelsched/engine/jobs.py has changed since it passed" in checkout.output
+    checkout.commit()
+    assert checkout.run() == ["a"]
+    assert checkout.run() == []
+
+
+def test_a_part_that_protects_data_runs_again_if_the_commit_of_its_pass_is_unknown(checkout):
     checkout.run()
-    checkout.write("tests/test_a.py", "def helper(): return 1")
-    assert "b" in checkout.run()
-    checkout.write("tests/deeper.py", "value = 2")
-    assert checkout.run() == ["a", "b", "both", "neither"]
-
-
-def test_a_pass_does_not_count_if_an_input_changed_while_the_part_ran(checkout):
-    checkout.declare(a={"command": "[[ -e build/go ]] || echo edited >src/a.py"})
-    checkout.run(exit_code=1)
-    checkout.write("src/a.py", FILES["src/a.py"])
-    checkout.write("build/go", "")
+    checkout.write(".ci/release/results.jsonl", "".join(json.dumps(each | {"commit": "0123abcd"}) + "\n" for each in checkout.results()))
     assert checkout.run() == ["a"]
 
 
 def test_results_are_committed_as_they_arrive_so_a_fresh_clone_resumes_a_killed_run(checkout, tmp_path):
-    checkout.declare(a={"inputs": A_INPUTS}, failing={"command": "false"}, b={"command": f"echo waiting >>build/events; {WAIT}"})
+    checkout.declare(a={}, failing={"command": "false"}, b={"command": f"echo waiting >>build/events; {WAIT}"})
     checkout.commit()
     checkout.write("other/b.py", "edited")
     checkout.git("add", "other")
@@ -224,14 +186,14 @@ def test_results_are_committed_as_they_arrive_so_a_fresh_clone_resumes_a_killed_
     assert clone.run(exit_code=1) == ["b", "failing"]
 
 
-def test_the_verification_fails_until_every_part_has_passed_on_the_current_tree(checkout):
-    checkout.declare(a={}, b={"inputs": ("other",)}, optional={"by_default": False})
+def test_the_verification_fails_until_every_part_has_a_pass_that_holds(checkout):
+    checkout.declare(a={"protects_data": True}, b={}, optional={"by_default": False})
     checkout.run("a")
     assert checkout.run("--verify", exit_code=1) == [] and "these parts remain: b\n" in checkout.output
     checkout.run("b")
     checkout.write("CHANGELOG.md", "dated")
     checkout.run("--verify")
-    checkout.write("src/a.py", "edited")
+    checkout.write("wheelsched/engine/jobs.py", "edited")
     assert checkout.run("--verify", exit_code=1) == [] and "these parts remain: a\n" in checkout.output
 
 
@@ -286,18 +248,27 @@ def test_an_optional_part_runs_only_if_named_and_an_unknown_name_runs_nothing(ch
     assert checkout.run("b") == ["b"]
 
 
-def test_each_real_part_has_its_own_name_a_valid_command_and_inputs_that_exist(monkeypatch):
+def test_each_real_part_has_its_own_name_and_a_valid_command_whose_paths_exist(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / ".ci")
-    from release.part import git
     from release.parts import PARTS
+    from release.results import DATA_CODE
 
     listed = subprocess.check_output(["make", "--silent", "soak", "PARTS=list"], cwd=ROOT, text=True)
     assert [line.split()[0] for line in listed.splitlines()] == list({part.name: part for part in PARTS})
     subprocess.run(["bash", "-n"], input="\n".join(f"{part.command}\n{part.prepare}" for part in PARTS), text=True, check=True)
-    inputs = {name for part in PARTS for name in part.inputs if not name.startswith(":!")}
-    assert [name for name in inputs if not git("ls-files", "--", name)] == []
-    subprocess.run(["bash", "-c", f"ls -d {' '.join(part.tests for part in PARTS)}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
-    assert [part.name for part in PARTS if part.tests not in ("", "tests") and part.tests not in part.command] == []
+    paths = [path for part in PARTS for path in re.findall(r"(?<![\w/])(?:tests|\.ci)/[\w/{},*.-]+", part.command)]
+    subprocess.run(["bash", "-c", f"ls -d {' '.join((*paths, *DATA_CODE))}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+
+
+def test_the_tests_beyond_ci_are_those_marked_soak_and_the_files_that_ci_only_samples():
+    files = [f"tests/unit/cron/test_{name}.py" for name in ("timing", "import_fields")]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *files, "-m"]
+
+    def selected(marks):
+        output = subprocess.check_output([*command, marks], cwd=ROOT, env=os.environ | {"WHEELSCHED_TEST_ALL": "1"}, text=True)
+        return {line.partition("::")[0] for line in output.splitlines() if "::" in line}
+
+    assert (selected("sampled"), selected("soak")) == ({files[0]}, {files[1]})
 
 
 @pytest.mark.parametrize(
