@@ -481,3 +481,8 @@ async def meanwhile(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         yield
         for task in running:
             task.cancel()
+
+
+async def send(line: Connection, method: str, path: str, body: object, tenant: str = "default") -> Any:
+    request = post(path, json.dumps(body).encode(), has_key=False).removeprefix(b"POST")
+    return json.loads(await line.ask(method.encode() + request.replace(b"\r\n", f"\r\nWheelsched-Tenant: {tenant}\r\n".encode(), 1)))

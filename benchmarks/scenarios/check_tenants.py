@@ -19,7 +19,7 @@ from typing import Final
 from benchmarks.harness.client import Connection, connections, run_loop
 from benchmarks.harness.common import BenchmarkFailed, Figure, report, temporary_directory
 from benchmarks.scenarios.check import start_nodes, time_check
-from benchmarks.scenarios.consoles import send
+from benchmarks.harness.client import send
 
 Request = tuple[str, str, object]
 

@@ -43,7 +43,7 @@ from benchmarks.harness.client import (
     work,
 )
 from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
-from benchmarks.scenarios.consoles import send
+from benchmarks.harness.client import send
 from tests.harness.memory_limits import limit_memory
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 from wheelsched.core.settings import SchedulerSettings

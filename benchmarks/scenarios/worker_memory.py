@@ -11,11 +11,18 @@ import subprocess
 import sys
 from contextlib import suppress
 
+import psutil
+
 from benchmarks.harness.common import ROOT, Figure, report, running_node
-from benchmarks.scenarios.commands import resources_of
 from wheelsched.client import Client, JobFailed
 
 GROWTH_MIB_MAX = 5
+
+
+def resident_mib(pid: int) -> float:
+    """Return the resident memory of a process and its children."""
+    process = psutil.Process(pid)
+    return sum(each.memory_info().rss for each in (process, *process.children())) / 2**20
 
 
 def run_failure(client: Client, kind: str, mib: int) -> None:
@@ -36,7 +43,7 @@ def measure(client: Client, url: str, kind: str, options: argparse.Namespace) ->
             for mib in [0, *[options.mib] * options.failures]:
                 run_failure(client, kind, mib)
                 run_failure(client, kind, 0)  # A job is DEAD a moment before its worker has logged that.
-                sizes.append(resources_of(worker.pid)[0])
+                sizes.append(resident_mib(worker.pid))
             return sizes
         finally:
             worker.terminate()

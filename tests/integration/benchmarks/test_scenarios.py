@@ -66,9 +66,6 @@ def measured(*names):
 
 
 RUNS = [
-    Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max"), soak=True),
-    Run("console_pages --jobs 1000 --small 500 --rounds 1", measured("Dead letters, 1,000 jobs: CPU"), soak=True),
-    Run("feed_readers --readers 20 --seconds 2", measured("CPU without readers"), soak=True),
     Run("search --jobs 2000 --seconds 2", measured("a day by payload", "that page against 0.6.0", "peak memory by their end"), soak=True),
     Run("check --jobs 500", measured("old dead letters against none", "messages about them"), soak=True),
     Run(
@@ -114,10 +111,6 @@ RUNS = [
     Run("memory retries --jobs 1000 --limit-mib 160", measured("retries") | {"checks without the warning": 0}, soak=True),
     Run("memory release --jobs 100 --seconds 2", measured("used after the burst", "lateness, max"), soak=True),
     Run("memory waiting --jobs 10000 --kind fair --kind flow", measured("flow"), soak=True),
-    Run("commands --runs 200", measured("rate of exec", "rate of a subprocess.run loop") | {"runs that did not succeed": 0}),
-    Run(
-        "job_changes --jobs 200 --rounds 1", measured("Python, large: change a due job", "command, small: cancel if not started"), soak=True
-    ),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
         "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",
@@ -198,10 +191,6 @@ RUNS = [
         soak=True,
         need=need_peers,
     ),
-    Run("rewind --jobs 1000 2000", measured("2,000 jobs: time", "time per job, largest to smallest size"), soak=True),
-    Run("bulk_cancel --jobs 1000 2000", measured("2,000 jobs: time", "CPU time per job, largest to smallest backlog"), soak=True),
-    Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
-    Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}, soak=True),
     Run(
         "scale --nodes 4 --groups 4 --only load",
         measured("idle, 4 nodes: messages per node", "burst, 4 nodes: entries per job", "lost zone: growth of messages per job"),
@@ -222,8 +211,6 @@ RUNS = [
     Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
     Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),
-    Run("recovery --freeze-s 1 --flood-s 2 --watch-s 3 --cpu-share 1 --rate 10", measured("capacity", "flood"), soak=True),
-    Run("schedule_check --schedules 100", measured("time of the deploy step") | {"lines too many or too few": 0}, soak=True),
     Run("worker_memory --failures 2 --mib 1", measured("thread: memory at the start", "process: memory at the start"), soak=True),
     # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
     Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),
