@@ -121,9 +121,9 @@ demo: setup $(if $(filter celery,$(DEMO)),$(VENV)/.extra-celery)
 example: $(VENV)/.extra-example
 	@$(PYTHON) -m examples.billing
 
-# make drill SEED=7 MINUTES=10. RELEASE=7bbb9fb4 runs that commit's server and SDKs, and ONLY="time_out kill_a_node" plays only those actions.
+# make drill SEED=7 MINUTES=10. ONLY="time_out kill_a_node" plays only those actions.
 drill: $(VENV)/.extra-test $(NODE_STAMP)
-	@$(PYTHON) -m tests.drill $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(RELEASE),--release $(RELEASE)) \
+	@$(PYTHON) -m tests.drill $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(RETENTION),--retention $(RETENTION)) $(if $(ONLY),--only $(ONLY))
 
 # make chaos FAULTS=100 NODES=5 SEED=7

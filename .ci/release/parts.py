@@ -151,7 +151,7 @@ PARTS = [
     ),
     Part(
         "drill",
-        "The drill with a new seed, and against a release whose faults it must find.",
+        "The drill with a new seed.",
         f"{IN_FULL} {PYTEST} -m soak tests/drill",
         protects_data=True,
     ),

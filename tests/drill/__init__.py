@@ -15,5 +15,5 @@ docs/contributing/correctness.md says how to run it.
 | `healthy.py` | The phase before the faults, in which no process may log a warning. |
 | `quiet.py` | The last phase, in which single jobs must start without any other traffic. |
 | `run.py`, `report.py` | One run from start to end, and its table. |
-| `programs/` | The application's processes, which also run on the SDK of an earlier release. |
+| `programs/` | The application's processes, which also run on the SDK of the last release. |
 """

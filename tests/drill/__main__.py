@@ -25,11 +25,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.drill", description=__doc__)
     parser.add_argument("--seed", type=int, default=fresh_seed(1_000_000), help="chooses the actions and their order (default: a new one)")
     parser.add_argument("--minutes", type=float, default=2.5, help="how long to go on with actions; each happens at least once")
-    source = parser.add_mutually_exclusive_group()
-    source.add_argument(
+    parser.add_argument(
         "--retention", type=int, default=0, metavar="SECONDS", help="delete jobs this soon, and check that resources level off"
     )
-    source.add_argument("--release", help="run the server and SDKs of this commit or source folder, instead of upgrading to this checkout")
     parser.add_argument(
         "--folder", type=Path, help="a new folder to keep the record, logs and data in (default: kept only after a failure)"
     )
@@ -50,11 +48,10 @@ def main() -> int:
         parser.error(f"there is no action {min(unknown)}; choose from {', '.join(names)}")
     try:
         need_node()
-        release = options.release and (Path(options.release).resolve() if Path(options.release).is_dir() else release_tree(options.release))
         folder = (options.folder or Path(tempfile.mkdtemp(prefix="drill-"))).resolve()
         folder.mkdir(parents=True, exist_ok=options.folder is None)
         print(f"seed {options.seed}; the record and the logs are in {folder}", flush=True)
-        evidence = run_drill(folder, options.seed, options.minutes, options.only or names, release, options.retention)
+        evidence = run_drill(folder, options.seed, options.minutes, options.only or names, options.retention)
     except (pytest.skip.Exception, pytest.fail.Exception, FileExistsError) as error:
         parser.exit(2, f"error: {error}\n")
     findings = audit(evidence)
@@ -70,7 +67,6 @@ def main() -> int:
         variables = {
             "SEED": options.seed,
             "MINUTES": f"{options.minutes:g}",
-            "RELEASE": options.release,
             "RETENTION": options.retention or None,
             "ONLY": options.only and " ".join(options.only),
         }

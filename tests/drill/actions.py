@@ -3,7 +3,6 @@
 To add an action, write a function that takes the `Scene`, and decorate it with `@action(LANE)`. The first line of its docstring is its name
 in the table. Each lane runs its actions one at a time, in an order that the seed chooses, while the other lanes run theirs. So an action
 may stop only what its lane owns, and must put it back. It returns False if it found nothing to strike, which is not a failure.
-An action that needs a data format names it as `since`, and is omitted on a cluster that has an earlier one.
 """
 
 from __future__ import annotations
@@ -80,13 +79,11 @@ class Scene:
 
 Action = Callable[[Scene], bool | None]
 LANES: Final[dict[str, list[Action]]] = defaultdict(list)
-FIRST_FORMATS: Final[dict[Action, int]] = {}
 
 
-def action(lane: str, *, since: int = 0) -> Callable[[Action], Action]:
+def action(lane: str) -> Callable[[Action], Action]:
     def register(function: Action) -> Action:
         LANES[lane].append(function)
-        FIRST_FORMATS[function] = since
         return function
 
     return register

@@ -37,13 +37,13 @@ def disturb_batches(scene: Scene, name: str, command: tuple[str, ...]) -> bool:
     return any(event.kind == "batch" and event.queue == trial.queue and len(event.runs) > 1 for event in trial.record.events(since))
 
 
-@action("options", since=8)
+@action("options")
 def disturb_python_batches(scene: Scene) -> bool:
     """Fail, deploy and kill a Python batch handler."""
     return disturb_batches(scene, "batches", PYTHON_WORKER)
 
 
-@action("options", since=8)
+@action("options")
 def disturb_typescript_batches(scene: Scene) -> bool:
     """Fail, deploy and kill a TypeScript batch handler."""
     return disturb_batches(scene, "ts-batches", TYPESCRIPT_WORKER)

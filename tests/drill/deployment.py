@@ -78,10 +78,7 @@ class Deployment:
         self._start_proxies(stack)
         settings.DATABASE = str(folder / "billing.sqlite3")
         sample.create_customers(*PRICES, webhooks_url=self.receiver.url)
-        if tree == ROOT:
-            self.insist(lambda: limit_callbacks(self.acme))
-        else:  # The operator has today's SDK, which changes settings with a request that earlier releases lack.
-            self.insist(lambda: self.acme.queues.put("webhooks", rate_per_key_per_s=5))
+        self.insist(lambda: limit_callbacks(self.acme))
         self._define_processes()
         for process in self.processes:
             stack.callback(process.kill)

@@ -18,10 +18,7 @@ _RETRY: Final = RetryPolicy(max_attempts=50, initial_backoff_s=0.3, max_backoff_
 def deploy_and_fail_over_during_a_ledger(scene: Scene) -> bool:
     """Deploy and kill a node while a ledger is applied."""
     deployment, suffix = scene.deployment, scene.rng.getrandbits(32)
-    try:
-        deployment.insist(lambda: deployment.acme.queues.put("ledger", ordered_keys=True, fair_keys=True))
-    except InvalidRequest:
-        return False  # the nodes run a release that lacks these settings
+    deployment.insist(lambda: deployment.acme.queues.put("ledger", ordered_keys=True, fair_keys=True))
     accounts, since = [f"account-{number}-{suffix}" for number in range(ACCOUNT_COUNT)], deployment.record.count()
     entries = [
         NewJob("ledger", number, job_key=account, retry=_RETRY, idempotency_key=f"{account}-{number}")

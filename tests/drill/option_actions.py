@@ -28,7 +28,7 @@ _BACKFILL_FROM: Final = datetime(2020, 1, 1, tzinfo=UTC)
 _BACKFILL_DAYS: Final = 4
 
 
-@action("options", since=8)
+@action("options")
 def retry_after_exact_delays(scene: Scene) -> None:
     """Fail jobs that have exact retry delays."""
 
@@ -50,7 +50,7 @@ def retry_after_exact_delays(scene: Scene) -> None:
             trial.cancel(job_id)
 
 
-@action("options", since=8)
+@action("options")
 def change_due_jobs(scene: Scene) -> None:
     """Change or withdraw due jobs as a worker takes them."""
     with running_trial(scene, "changes") as trial:
@@ -97,7 +97,7 @@ def _withdraw(trial: Trial, job_id: str) -> bool:
     return True
 
 
-@action("options", since=8)
+@action("options")
 def replace_failing_jobs(scene: Scene) -> None:
     """Replace running jobs that then fail."""
     with running_trial(scene, "replacements") as trial:
@@ -123,7 +123,7 @@ def replace_failing_jobs(scene: Scene) -> None:
             trial.cancel(other_task)
 
 
-@action("options", since=8)
+@action("options")
 def fail_children(scene: Scene) -> None:
     """Fail a child of two parents, and repair the one that dies."""
     with running_trial(scene, "parents") as trial:
@@ -145,7 +145,7 @@ def fail_children(scene: Scene) -> None:
             trial.check_end("a repaired parent did not run", parent, "SUCCEEDED")
 
 
-@action("options", since=8)
+@action("options")
 def succeed_after_a_timeout(scene: Scene) -> None:
     """Succeed after a timeout that the handler never notices."""
     with running_trial(scene, "overtime") as trial:
@@ -153,7 +153,7 @@ def succeed_after_a_timeout(scene: Scene) -> None:
         trial.check_end("a late success did not count", trial.create({"sleep_s": 3}, timeout_s=2), "SUCCEEDED")
 
 
-@action("options", since=8)
+@action("options")
 def cancel_what_a_dry_run_counted(scene: Scene) -> None:
     """Confirm a bulk cancellation after more jobs have begun to match."""
     with running_trial(scene, "bulk") as trial:
@@ -170,7 +170,7 @@ def cancel_what_a_dry_run_counted(scene: Scene) -> None:
             trial.cancel(job_id)
 
 
-@action("retention", since=8)
+@action("retention")
 def outlive_own_retentions(scene: Scene) -> None:
     """Let jobs outlive their own retention."""
     with running_trial(scene, "retention") as trial:
@@ -212,7 +212,7 @@ def _have_expired(trial: Trial, kept_s: dict[str, int], ends: dict[str, float | 
     return all(kept_s[job_id] == DAY_S for job_id in ends)
 
 
-@action("retention", since=8)
+@action("retention")
 def backfill_deleted_runs(scene: Scene) -> None:
     """Backfill runs that have been deleted, without and with `again`."""
     with running_trial(scene, "backfills") as trial:

@@ -13,7 +13,7 @@ from typing import Final
 
 # Importing a module registers its actions.
 from tests.drill import batch_actions, celery_actions, incidents, ledger_actions, option_actions, step_actions  # noqa: F401
-from tests.drill.actions import FIRST_FORMATS, LANES, Action, Scene, name_of, upgrade
+from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
 from tests.drill.disasters import DISASTERS
@@ -29,25 +29,25 @@ ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertoo
 MONTH_INTERVAL_S: Final = 5
 
 
-def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], release: Path | None, retention_s: int = 0) -> Evidence:
+def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], retention_s: int = 0) -> Evidence:
     """Play each of the named actions once, and again until `minutes` have passed. Return the evidence for the audit.
 
-    With `release`, the nodes and the SDKs are those of that source tree throughout, and there is no upgrade. With `retention_s`,
-    they are a copy of this checkout that keeps finished jobs for that long.
+    With `retention_s`, the nodes and the SDKs are a copy of this checkout that keeps finished jobs for that long, and there is no upgrade.
     """
-    if retention_s:
-        release = tree_with_retention(folder / "tree", retention_s)
-    is_upgraded = release is None and upgrade.__name__ in names
+    is_upgraded = not retention_s and upgrade.__name__ in names
     end_s = time.monotonic() + 60 * minutes
     with ExitStack() as stack:
-        tree = release_tree(RELEASES[-1]) if is_upgraded else release or ROOT
+        if retention_s:
+            tree = tree_with_retention(folder / "tree", retention_s)
+        else:
+            tree = release_tree(RELEASES[-1]) if is_upgraded else ROOT
         deployment = Deployment(folder, seed, tree, stack, measures_resources=retention_s > 0)
         operator = Operator(deployment)
         # Until the upgrade, avoid the known faults of the last release: it leaks into job logs, and cancels a fan-out that it interrupts.
         deployment.start(*deployment.processes, **({"grace_s": 120, "job_logs": "never"} if is_upgraded else {}))
         deployment.wait("the monthly schedule is stored", lambda: _has_schedule(deployment))
         limit_idle_queue(deployment)
-        lanes = choose_lanes(names, deployment.data_format() if release else NEWEST_FORMAT)
+        lanes = {lane: own for lane, actions in LANES.items() if (own := [each for each in actions if each.__name__ in names])}
 
         def play(action: Action, rng: random.Random) -> None:
             deployment.record.add("action", name=name_of(action))
@@ -82,7 +82,7 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
 
         if is_upgraded:
             keep_going((play, upgrade, random.Random(f"{seed} upgrade")))
-        if release is None:
+        if not retention_s:
             run_healthy_phase(deployment, operator)
         keep_going(*((play_lane, lane) for lane in lanes))
         deployment.customers.stop()
@@ -95,12 +95,6 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
                 operator.settle()
         run_quiet_phase(deployment)
         return operator.evidence()
-
-
-def choose_lanes(names: Collection[str], data_format: int) -> dict[str, list[Action]]:
-    """Return the named actions that a cluster with this data format can serve, by lane."""
-    chosen = {each for each, since in FIRST_FORMATS.items() if each.__name__ in names and since <= data_format}
-    return {lane: own for lane, actions in LANES.items() if (own := [each for each in actions if each in chosen])}
 
 
 def _has_schedule(deployment: Deployment) -> bool:

@@ -21,6 +21,7 @@ from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
+from wheelsched.model.commands import CancelUnstarted
 from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
@@ -193,8 +194,6 @@ class DirectNode(TestNode):
         return _state(await self.propose(Cancel(_id(job), self.tenant)))
 
     async def cancel_unstarted(self, job: Job) -> JobState:
-        from wheelsched.model.commands import CancelUnstarted  # The simulators also import this file with earlier releases.
-
         return _state(await self.propose(CancelUnstarted(_id(job), self.tenant)))
 
     async def run_now(self, job: Job) -> JobState:

@@ -39,14 +39,9 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim brief-pauses", description=__doc__)
     parser.add_argument("--pauses", type=int, default=100)
     parser.add_argument("--within", type=float, default=3, metavar="SECONDS", help="fail if a job takes longer to start")
-    parser.add_argument("--release", metavar="COMMIT", help="run the server of this release")
-    parser.add_argument("--upgraded", nargs="+", default=(), metavar="NODE", help="with --release, run today's code on these of n1 to n3")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         cluster = ClusterProcesses(Path(folder), group_count=4)
-        for name, node in cluster.nodes.items():
-            if options.release and name not in options.upgraded:
-                node.release = release_tree(options.release)
         try:
             cluster.start()
             delays_s = [delay_s for delay_s in measure(cluster, options.pauses, options.within + 5) if delay_s is not None]

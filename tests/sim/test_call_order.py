@@ -1,51 +1,44 @@
-"""Each key's jobs run in the order of the calls, and the simulation finds the faults of release 0.5.0."""
-
-import re
-import subprocess
-import sys
+"""Each key's jobs run in the order of the calls, and the simulation finds planted bugs that reorder them."""
 
 import pytest
 
 from tests.harness.logs import quiet_logs
-from tests.harness.releases import ROOT, release_tree
 from tests.harness.typescript import need_node
 from tests.sim.call_order.callers import open_callers
 from tests.sim.call_order.story import FEATURES, run_seed
 
-RELEASE = "0e3c9c55"
-# That release's SDKs pass a part of a list in these cases, which no server can prevent.
-CLIENT_FAULTS = {"typescript.many", "few_retries"}
 
-
-def broken_promises(tree, seeds, features):
+@pytest.fixture
+def callers():
     need_node()
     quiet_logs()
-    with open_callers(tree) as callers:
-        return {seed: broken[0] for seed in seeds for broken in [run_seed(seed, callers, features)[0]] if broken}
+    with open_callers() as opened:
+        yield opened
+
+
+def broken_promises(callers, seeds, features):
+    """Yield each seed that fails, with its first broken promise."""
+    return ((seed, broken[0]) for seed in seeds if (broken := run_seed(seed, callers, features)[0]))
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.soak)], ids=["few", "many"])
-def test_jobs_run_in_the_order_of_the_calls(seeds):
-    assert broken_promises(ROOT, seeds, FEATURES) == {}, "replay with python -m tests.sim.call_order --seed SEED"
+def test_jobs_run_in_the_order_of_the_calls(callers, seeds):
+    assert dict(broken_promises(callers, seeds, FEATURES)) == {}, "replay with python -m tests.sim.call_order --seed SEED"
 
 
-def test_the_server_keeps_the_order_for_the_released_sdks():
-    assert broken_promises(release_tree(RELEASE), range(10), set(FEATURES) - CLIENT_FAULTS) == {}
+PLACED_AS_IN_ANY_QUEUE = ("wheelsched.engine.key_order.place_new", lambda _context, _command, job, **_: job)
+REDRIVEN_IN_ANY_ORDER = ("wheelsched.api.codec.selection.bulk_order._ticks", lambda jobs, _: {0: list(reversed(jobs))})
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
-    ("features", "finding"),
+    ("bug", "features", "finding"),
     [
-        ("python.outbox deadlines", "overtook"),
-        ("python.single skew transfers", "overtook"),
-        ("python.many spread", "overtook"),
-        ("python.many redrives", "overtook .* after a redrive"),
-        ("typescript.many blobs", "overtook"),
+        pytest.param(PLACED_AS_IN_ANY_QUEUE, "python.many spread", "overtook", id="spread"),
+        pytest.param(PLACED_AS_IN_ANY_QUEUE, "python.outbox deadlines", "overtook", id="deadlines", marks=pytest.mark.soak),
+        pytest.param(PLACED_AS_IN_ANY_QUEUE, "python.single skew transfers", "overtook", id="skew", marks=pytest.mark.soak),
+        pytest.param(REDRIVEN_IN_ANY_ORDER, "python.many redrives", "after a redrive", id="redrives", marks=pytest.mark.soak),
     ],
 )
-def test_each_fault_of_the_release_is_found(features, finding):
-    need_node()
-    command = f"-m tests.sim.call_order --server {RELEASE} --sdk {RELEASE} --seed 0 --seeds 30 --only {features}"
-    done = subprocess.run([sys.executable, *command.split()], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert re.search(finding, done.stdout), done.stdout + done.stderr
+def test_the_simulation_finds_a_planted_bug(callers, monkeypatch, bug, features, finding):
+    monkeypatch.setattr(*bug)
+    assert any(finding in promise for _, promise in broken_promises(callers, range(30), features.split()))

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.harness.releases import ROOT, release_tree
+from tests.harness.releases import ROOT
 from tests.sim.quiet.faults import FAULTS
 from tests.sim.quiet.features import FEATURES
 from tests.sim.quiet.seeds import plan_of
@@ -13,7 +13,6 @@ from tests.sim.quiet.seeds import plan_of
 pytestmark = pytest.mark.timeout(3600)
 
 CI_SEED_COUNT = 3 * len(FEATURES)
-RELEASE = "66ac82d8"
 
 
 def simulate(arguments):
@@ -39,19 +38,14 @@ def test_a_due_job_starts_in_a_quiet_cluster(seed_count):
     assert code == 0 and f"{seed_count} seeds, 0 failed" in output, output
 
 
-def test_the_simulation_finds_the_stalled_queue_of_release_0_6():
-    release_tree(RELEASE)
-    assert_finds_a_stall(f"--release {RELEASE} --seed 521 --features queue-concurrency --faults pause")
-
-
 @pytest.mark.parametrize(
     "arguments",
     [
+        "missing-reports --seed 521 --features queue-concurrency --faults pause",
         "usage-reports --seed 495 --features queue-concurrency --faults lost-message",
         "demand-digests --seed 20 --features flow --faults lost-message",
         "repeated-offers --seed 260 --features plain --faults lost-message",
         pytest.param("promise-expiry --seed 2403 --features resumed-queue --faults restart", marks=pytest.mark.soak),
-        pytest.param("missing-reports --seed 521 --features queue-concurrency --faults pause", marks=pytest.mark.soak),
         pytest.param("lost-tokens --seed 3540 --features daily-rate --faults lost-message", marks=pytest.mark.soak),
     ],
     ids=lambda arguments: arguments.split()[0],

@@ -6,7 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.sim.membership_sim import PROMISE_S, ChangingCluster
+from wheelsched.cli.cluster.stop_blockers import stop_blockers
 from wheelsched.cluster.membership import placement
+from wheelsched.cluster.routing.meta_gate import MetaGate
 from wheelsched.model.keys import META_GROUP
 
 pytestmark = pytest.mark.virtual_time
@@ -51,6 +53,13 @@ async def test_a_node_obeys_after_it_was_drained_and_lost_its_place(monkeypatch,
         await check_that_n2_obeys(cluster)
 
 
+async def test_the_simulation_finds_a_node_that_serves_without_a_place_in_the_meta_group(monkeypatch):
+    monkeypatch.setattr(placement, "_meta_change", lambda *_: None)
+    monkeypatch.setattr(MetaGate, "mark_for_peers", lambda _: None)
+    with pytest.raises(AssertionError, match="changes_are_obeyed"):
+        await test_a_node_obeys_after_it_was_drained_and_lost_its_place(monkeypatch, 4)
+
+
 @pytest.mark.parametrize("step", ["start", "replace"])
 async def test_a_node_obeys_while_slow_copies_hold_all_slots(monkeypatch, step):
     async with running(monkeypatch, 4, group_count=8) as cluster:
@@ -90,8 +99,6 @@ async def test_a_node_outside_the_meta_group_lets_an_upgrade_continue_and_is_the
 
 
 async def test_no_other_node_may_stop_while_a_ready_voter_waits_for_snapshots(monkeypatch):
-    from wheelsched.cli.cluster.stop_blockers import stop_blockers  # release 0.5.0, which also runs this file, lacks it
-
     async with running(monkeypatch, 3, group_count=6, replace_after_s=0) as cluster:
         await cluster.settle("n1", lambda status: not stop_blockers(status))
         cluster.copy_delay_s = 300

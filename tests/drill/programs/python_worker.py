@@ -97,7 +97,7 @@ def recording_save(job, name, has_returned):
     """Record whether a step's result is saved or rejected. If the worker is cut off or told to stop, it is neither."""
     try:
         yield
-    except (Stopped, Unavailable, OutcomeUnknown):  # In earlier releases, `Stopped` is an `Exception`.
+    except (Unavailable, OutcomeUnknown):
         raise
     except Exception:
         if has_returned():

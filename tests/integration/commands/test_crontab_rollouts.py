@@ -17,6 +17,7 @@ from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
 from wheelsched.commands.crontab_file import DIGEST_TIMEOUT_S
+from wheelsched.commands.crontab_identity import LineBinding, _Family
 from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.testing import open_test_node
 from wheelsched.worker import Fatal, Snooze
@@ -52,10 +53,10 @@ class Line:
 
 
 class Story:
-    def __init__(self, node, folder, seed, release, events):
-        self.node, self.client, self.rng, self.release, self.events = node, node.client, random.Random(seed), release, events
-        # Every other story begins with the schedules of the last release.
-        self.machines = [CrontabMachine(node, folder / name, RELEASE if seed % 2 else release, system=True) for name in "abc"]
+    def __init__(self, node, folder, seed, events):
+        self.node, self.client, self.rng, self.events = node, node.client, random.Random(seed), events
+        # Every other story begins with the schedules that release 0.6.0 stored.
+        self.machines = [CrontabMachine(node, folder / name, RELEASE if seed % 2 else None, system=True) for name in "abc"]
         self.numbers, self.shared, self.findings = count(1), 0, set()
         self.line_of_job, self.dead = {}, []
         self.lines = [Line("backup", user, "main", next(self.numbers)) for user in USERS]
@@ -201,7 +202,7 @@ class Story:
         await self.judge_schedules()
         await self.administer(day=1)
         for machine in self.machines:
-            machine.release = self.release
+            machine.release = None
             await machine.start()
         edits = [self.add, self.add, self.remove, self.remove, self.replace, self.move, self.change_times, self.correct_command]
         for day, edit in enumerate(self.rng.sample([*edits, self.change_variable], 7), 2):
@@ -216,10 +217,10 @@ def without_dst_comparison(monkeypatch):
     monkeypatch.setattr("wheelsched.cron.importers.plan.divergence", lambda *_: None)
 
 
-async def findings_of(folder, seed, release=None):
+async def findings_of(folder, seed):
     async with open_test_node(seed=seed, start="2026-01-01T00:00:00Z") as node:
         with capture_logs() as events:
-            story = Story(node, folder, seed, release, events)
+            story = Story(node, folder, seed, events)
             await story.play()
     return story.findings
 
@@ -229,9 +230,17 @@ async def test_a_pause_a_setting_and_a_run_stay_with_their_line(tmp_path, seed):
     assert await findings_of(tmp_path, seed) == set()
 
 
-async def test_the_story_finds_the_faults_of_release_0_6_0(tmp_path_factory):
-    missing = {CAME_BACK, PAUSE_MOVED, SETTING_MOVED, OTHER_LINE, OLD_COMMAND}
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "findings"),
+    [
+        (_Family, "_pair_by_variables", lambda *_, **__: None, {PAUSE_MOVED, SETTING_MOVED}),
+        (LineBinding, "owns_run", lambda *_: True, {OTHER_LINE}),
+    ],
+    ids=["lines are matched without their variables", "a run belongs to whichever line has its name"],
+)
+async def test_the_story_finds_a_planted_bug(tmp_path_factory, monkeypatch, owner, name, bug, findings):
+    monkeypatch.setattr(owner, name, bug)
     for seed in range(20):
-        if missing:
-            missing -= await findings_of(tmp_path_factory.mktemp("story"), seed, RELEASE)
-    assert not missing
+        if findings:
+            findings = findings - await findings_of(tmp_path_factory.mktemp("story"), seed)
+    assert not findings

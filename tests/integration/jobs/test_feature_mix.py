@@ -35,7 +35,7 @@ def test_a_short_story_keeps_every_promise() -> None:
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int) -> None:
     one, three = run_seed(seed), run_seed(seed, node_count=3)
-    assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --range {seed} {seed + 1} --transcript"
+    assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --seed {seed} --seeds 1 --transcript"
     assert one.transcript == three.transcript
     # A cluster needs an object store for `payload_ref`.
     assert set().union(*one.options) == set(JobCreate.__struct_fields__) - {"payload_ref"}
@@ -52,19 +52,7 @@ def test_a_story_keeps_every_promise_across_the_format_switch(node_count: int) -
 @pytest.mark.slow
 @pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "tests.sim.feature_mix",
-        "--range",
-        "4",
-        "5",
-        "--steps",
-        "150",
-        "--nodes",
-        str(node_count),
-        "--transcript",
-    ]
+    command = [sys.executable, *f"-m tests.sim.feature_mix --seed 4 --seeds 1 --steps 150 --nodes {node_count} --transcript".split()]
     compiled, pure = (
         subprocess.run(command, env=os.environ | {"WHEELSCHED_PURE": pure}, capture_output=True, text=True, check=True).stdout.splitlines()
         for pure in "01"
@@ -75,23 +63,14 @@ def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -
 
 @pytest.mark.soak
 @pytest.mark.slow
-def test_the_model_finds_the_faults_of_format_2(tmp_path) -> None:
-    shutil.copytree(ROOT / "tests", tmp_path / "tests")
-    release = release_tree("eba6943a")  # the last release that serves format 2
-    (tmp_path / "wheelsched").symlink_to(release / "wheelsched")
-    shutil.copytree(release / "tests/harness", tmp_path / "tests/harness", dirs_exist_ok=True)  # Today's needs newer modules and formats.
-    left = {
-        "a job gets the whole of its start deadline",
-        "a throttle respects the backoff",
-        "an accepted request runs unless someone cancels it",
-        "a failure handler starts only while a failure stands",
-        "a repeated create returns its first job",
-        "a running flow keeps its results",
-    }
-    for seed in range(20):  # a new feature changes every script, so do not depend on one seed
-        command = [sys.executable, "-m", "tests.sim.feature_mix", f"--seed={seed}", "--seeds=1", "--nodes=1", "--format-max=2"]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-        assert "1 seeds, " in done.stderr, done.stderr
-        if not (left := {promise for promise in left if f"seed {seed}: {promise}: " not in done.stdout}):
-            break
-    assert left == set()
+@pytest.mark.parametrize(
+    ("rule", "bug", "promise"),
+    [
+        ("kept_at_least_until", lambda job, _: job, "a repeated create returns its first job"),
+        ("start_deadline_passed", lambda *_: False, "an accepted request runs unless someone cancels it"),
+        ("RETRYING", -1, "a throttle respects the backoff"),
+    ],
+)
+def test_the_model_finds_a_planted_bug(monkeypatch, rule, bug, promise) -> None:
+    monkeypatch.setattr(f"wheelsched.engine.job_keys.{rule}", bug)
+    assert any(promise in run_seed(seed).broken for seed in range(20))  # A new feature changes every script, so no one seed will do.

@@ -18,39 +18,19 @@ from tests.sim.call_order.story import FEATURES, run_seed
 from tests.sim.seed_options import add_seed_options, seeds_of
 
 
-def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:
-    """Run this simulation on a release's server and test harness."""
-    # Modules that the release lacks come from this checkout. So does this package, because the release's copy may have other options.
-    code = f"""
-import runpy, tests.harness, tests.sim
-tests.harness.__path__.append({str(ROOT / "tests/harness")!r})
-tests.sim.__path__.append({str(HERE.parent)!r})
-import {__package__} as package
-package.__path__[:] = [{str(HERE)!r}]
-runpy.run_module({__package__!r}, None, "__main__")
-"""
-    command = [sys.executable, "-P", "-c", code, "--sdk", str(sdk_tree), *arguments]
-    return subprocess.run(command, env=os.environ | {"PYTHONPATH": str(release_tree(commit))}, check=False).returncode
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     add_seed_options(parser)
     parser.add_argument("--only", nargs="+", choices=FEATURES, default=FEATURES, metavar="FEATURE", help=f"some of {', '.join(FEATURES)}")
     parser.add_argument("--without", nargs="+", choices=FEATURES, default=(), metavar="FEATURE")
-    parser.add_argument("--server", metavar="COMMIT", help="use the server of this release")
-    parser.add_argument("--sdk", metavar="COMMIT", default=str(ROOT), help="use the SDKs and command line of this release or folder")
     given = parser.parse_args()
     features = [feature for feature in given.only if feature not in given.without]
-    sdk_tree = Path(given.sdk) if Path(given.sdk).is_dir() else release_tree(given.sdk)
-    if given.server:
-        return run_on_release(given.server, sdk_tree, [f"--seed={given.seed}", f"--seeds={given.seeds}", "--only", *features])
     isolate_network()
     quiet_logs()
     gc.freeze()
     gc.set_threshold(50_000)
     seeds, failed, total = seeds_of(given), 0, Counter[str]()
-    with open_callers(sdk_tree) as callers:
+    with open_callers() as callers:
         for seed in seeds:
             replay = f"replay with --seed {seed}"
             try:

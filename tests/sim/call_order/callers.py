@@ -55,15 +55,14 @@ class CallerProcess:
 
 
 @contextmanager
-def open_callers(tree: Path = ROOT) -> Iterator[dict[str, CallerProcess]]:
-    """Start the SDKs of a source tree, and yield them by language."""
+def open_callers() -> Iterator[dict[str, CallerProcess]]:
+    """Start the SDKs, and yield them by language."""
     with ExitStack() as stack:
         built = stack.enter_context(tempfile.TemporaryDirectory())
-        types = ROOT / "sdk/typescript/node_modules/@types"
-        subprocess.run([*_TRANSPILE, "--project", tree / "sdk/typescript", "--typeRoots", types, "--outDir", built], check=True)
+        subprocess.run([*_TRANSPILE, "--project", ROOT / "sdk/typescript", "--outDir", built], check=True)
 
         def start(*command: str | Path) -> CallerProcess:
-            environment = os.environ | {"PYTHONPATH": str(tree)}
+            environment = os.environ | {"PYTHONPATH": str(ROOT)}
             return CallerProcess(
                 stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment))
             )

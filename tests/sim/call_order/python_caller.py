@@ -1,4 +1,4 @@
-"""Makes the simulation's calls with the Python SDK, the outbox or the command line of any release. `callers.py` has the protocol."""
+"""Makes the simulation's calls with the Python SDK, the outbox or the command line. `callers.py` has the protocol."""
 
 from __future__ import annotations
 

@@ -271,7 +271,7 @@ def run_seed(seed: int, callers: dict[str, CallerProcess], features: Collection[
         patch.object(create_jobs, "FORWARD_BYTES_MAX", (900, 1_000_000)[seed % 2]),
         patch.object(virtual_cluster, "CHECK_CACHE_EVERY", 1_000),
         patch("wheelsched.services.blobs.service.has_local_blobs", return_value=False),  # the harness's settings name no peers
-        patch.object(getattr(bulk, "changes", bulk), "_COMMANDS_AT_ONCE", 4),  # In earlier releases, `bulk` is one module.
+        patch.object(bulk.changes, "_COMMANDS_AT_ONCE", 4),
         patch.object(dead_letters, "_SLICE", 4),
         asyncio.Runner(loop_factory=partial(VirtualLoop, turn_us=20)) as runner,
     ):

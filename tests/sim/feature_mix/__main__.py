@@ -24,7 +24,6 @@ def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT,
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.feature_mix", description="Combine features at random, and check their promises.")
     add_seed_options(parser)
-    parser.add_argument("--range", type=int, nargs=2, help=argparse.SUPPRESS)  # The tests of 0.6.0 pass FROM and TO.
     parser.add_argument("--nodes", type=int, nargs="+", default=(1, 3), help="the cluster sizes, whose transcripts must be equal")
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--format-max", type=int, default=0, help="hold the cluster at the rules of this format")
@@ -33,7 +32,7 @@ def main() -> int:
     given = parser.parse_args()
     quiet_logs()
     failures = 0
-    seeds = range(*given.range) if given.range else seeds_of(given)
+    seeds = seeds_of(given)
     options = {"step_count": given.steps, "format_max": given.format_max, "switch_in_step": given.switch_in_step}
     for seed in seeds:
         first, *others = [run_seed(seed, node_count=count, **options) for count in given.nodes]

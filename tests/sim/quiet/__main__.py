@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 import structlog
 
-import wheelsched
 from tests.harness.releases import ROOT, release_tree
 from tests.sim.quiet.faults import FAULTS
 from tests.sim.quiet.features import FEATURES
@@ -22,27 +21,15 @@ from tests.sim.quiet.seeds import plan_of, run_plans
 from tests.sim.seed_options import add_seed_options, seeds_of
 
 
-def _run_on_release(commit: str) -> int:
-    """Repeat this command with the server of an earlier release."""
-    with tempfile.TemporaryDirectory() as folder:
-        # Only the package is linked, because the release's own `tests` would hide this simulation.
-        (Path(folder) / "wheelsched").symlink_to(release_tree(commit) / "wheelsched")
-        command = [sys.executable, "-B", "-P", "-m", "tests.sim.quiet", *sys.argv[1:]]
-        return subprocess.run(command, env=os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}, check=False).returncode
-
-
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.quiet", description=__doc__)
     add_seed_options(parser)
     parser.add_argument("--features", nargs="+", choices=FEATURES, default=FEATURES, help="skip the seeds of other features")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS, help="skip the seeds of other faults")
-    parser.add_argument("--release", metavar="COMMIT", help="run the server of this release")
     parser.add_argument("--without", choices=RENEWALS, help="remove a periodic repair, which must make some seeds fail")
     parser.add_argument("--fail-fast", action="store_true", help="stop at the first seed that fails")
     parser.add_argument("--trace", action="store_true", help="print the events of every seed")
     options = parser.parse_args()
-    if options.release and not Path(wheelsched.__file__).resolve().is_relative_to(release_tree(options.release).resolve()):
-        return _run_on_release(options.release)
     plans = [plan for plan in map(plan_of, seeds_of(options)) if plan.feature in options.features and plan.fault in options.faults]
     if not plans:
         parser.error("no seed in this range has one of these features and one of these faults")
@@ -60,7 +47,7 @@ def main() -> int:
             print(f"Done up to seed {result.plan.seed}.", file=sys.stderr)
     failed = [result.plan.seed for result in results if result.problem]
     slowest = max(results, key=lambda result: result.waited_s)
-    print(f"wheelsched {wheelsched.__version__}: {len(results)} seeds, {len(failed)} failed")
+    print(f"{len(results)} seeds, {len(failed)} failed")
     print(f"The longest wait that passed was {slowest.waited_s:.2f} s, in {slowest.plan}.")
     if failed:
         print("To replay the first failure:", parser.prog, *sys.argv[1:], "--seed", failed[0], "--seeds", 1)
