@@ -96,19 +96,9 @@ PARTS = [
         f"{IN_FULL} {PYTEST_PARALLEL} {QUIET}",
         protects_data=True,
     ),
-    Part(
-        "membership",
-        "New seeds of the membership simulation.",
-        f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}",
-        protects_data=True,
-    ),
+    Part("membership", "New seeds of the membership simulation.", f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}", protects_data=True),
     Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", protects_data=True),
-    Part(
-        "raft-mutants",
-        "The same for the Raft core.",
-        f"{SIM} raft-mutants",
-        protects_data=True,
-    ),
+    Part("raft-mutants", "The same for the Raft core.", f"{SIM} raft-mutants", protects_data=True),
     Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", protects_data=True),
     Part(
         "handlers",
@@ -149,12 +139,7 @@ PARTS = [
         f"{IN_FULL} {PYTEST} -m 'soak and alone' tests/e2e",
         alone=True,
     ),
-    Part(
-        "drill",
-        "The drill with a new seed.",
-        f"{IN_FULL} {PYTEST} -m soak tests/drill",
-        protects_data=True,
-    ),
+    Part("drill", "The drill with a new seed.", f"{IN_FULL} {PYTEST} -m soak tests/drill", protects_data=True),
     Part(
         "zones",
         "The loss of a zone, which must lose no job.",
@@ -174,11 +159,7 @@ PARTS = [
         prepare=f"{MAKE} $VENV/.extra-fuzz",
         packages="clang libclang-rt-dev",
     ),
-    Part(
-        "cron-year",
-        "A virtual year of schedules.",
-        f"{SIM} cron-year",
-    ),
+    Part("cron-year", "A virtual year of schedules.", f"{SIM} cron-year"),
     Part("alerts", "The alerts in a real Prometheus. It needs root.", f"unshare -m {SIM} alerts"),
     Part(
         "executable",
@@ -207,21 +188,9 @@ PARTS = [
     on_pods("pods-members", "Scaling the cluster and replacing a volume.", "tests/pods/check_members.py"),
     on_pods("pods-guards", "The upgrades that the chart rejects.", "tests/pods/check_guards.py"),
     on_pods("pods-repairs", "The repairs of failed rollouts.", "tests/pods/check_repairs.py"),
-    Part(
-        "windows",
-        "A developer's work on Windows, under Wine.",
-        f"{MAKE} windows-test",
-        uses=(APT,),
-        prepare=RELEASE_EXTRA,
-    ),
+    Part("windows", "A developer's work on Windows, under Wine.", f"{MAKE} windows-test", uses=(APT,), prepare=RELEASE_EXTRA),
     Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms"),
-    Part(
-        "arm64",
-        "The golden logs and a compiled node on arm64, under QEMU.",
-        f"{MAKE} arm-test",
-        uses=(APT,),
-        prepare=RELEASE_EXTRA,
-    ),
+    Part("arm64", "The golden logs and a compiled node on arm64, under QEMU.", f"{MAKE} arm-test", uses=(APT,), prepare=RELEASE_EXTRA),
     Part(
         "may-stop",
         "A thousand faulty clusters, in which a node stops once --may-stop agrees.",
@@ -238,11 +207,7 @@ PARTS = [
         "Celery's other integration tests.",
         ".ci/celery-applications celery t/integration --ignore t/integration/test_canvas.py",
     ),
-    Part(
-        "wagtail",
-        "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.",
-        ".ci/wagtail",
-    ),
+    Part("wagtail", "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.", ".ci/wagtail"),
     Part(
         "node-frameworks",
         "The examples for Express, Fastify, NestJS, Next.js and Jest, built for production.",

@@ -16,9 +16,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness.client import Connection, connections, run_loop
+from benchmarks.harness.client import Connection, connections, run_loop, send
 from benchmarks.harness.common import BenchmarkFailed, Figure, report, temporary_directory
-from benchmarks.harness.client import send
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.inboxes import mail_server
 from tests.harness.process import NodeProcess

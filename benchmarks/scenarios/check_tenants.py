@@ -16,10 +16,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.client import Connection, connections, run_loop
+from benchmarks.harness.client import Connection, connections, run_loop, send
 from benchmarks.harness.common import BenchmarkFailed, Figure, report, temporary_directory
 from benchmarks.scenarios.check import start_nodes, time_check
-from benchmarks.harness.client import send
 
 Request = tuple[str, str, object]
 

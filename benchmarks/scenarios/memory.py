@@ -40,10 +40,10 @@ from benchmarks.harness.client import (
     post,
     run_loop,
     same_batch,
+    send,
     work,
 )
 from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
-from benchmarks.harness.client import send
 from tests.harness.memory_limits import limit_memory
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 from wheelsched.core.settings import SchedulerSettings

@@ -24,10 +24,9 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from benchmarks.harness.client import Connection, connections, get, instant, instant_ms, now_ms, post, run_loop
+from benchmarks.harness.client import Connection, connections, get, instant, instant_ms, now_ms, post, run_loop, send
 from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
 from benchmarks.harness.served import built_tree
-from benchmarks.harness.client import send
 from tests.harness.process import NodeProcess
 from tests.harness.releases import release_tree
 

@@ -16,7 +16,6 @@ from tests.drill import report, resources
 from tests.drill.audit import audit
 from tests.drill.name_servers import use_own_name_servers
 from tests.harness.isolation import isolate_network
-from tests.harness.releases import release_tree
 from tests.harness.seeds import fresh_seed
 from tests.harness.typescript import need_node
 

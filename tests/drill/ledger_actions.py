@@ -8,7 +8,6 @@ from typing import Final
 from tests.drill.actions import Scene, action, kill_a_node
 from tests.drill.processes import Process
 from wheelsched.client import NewJob, RetryPolicy
-from wheelsched.core.errors import InvalidRequest
 
 ACCOUNT_COUNT, ENTRY_COUNT = 6, 20
 _RETRY: Final = RetryPolicy(max_attempts=50, initial_backoff_s=0.3, max_backoff_s=1)

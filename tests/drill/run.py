@@ -23,7 +23,6 @@ from tests.drill.quiet import limit_idle_queue, run_quiet_phase
 from tests.drill.resources import tree_with_retention
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
-from wheelsched.model.formats import NEWEST_FORMAT
 
 ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertools.chain(*LANES.values())))
 MONTH_INTERVAL_S: Final = 5
@@ -37,10 +36,8 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
     is_upgraded = not retention_s and upgrade.__name__ in names
     end_s = time.monotonic() + 60 * minutes
     with ExitStack() as stack:
-        if retention_s:
-            tree = tree_with_retention(folder / "tree", retention_s)
-        else:
-            tree = release_tree(RELEASES[-1]) if is_upgraded else ROOT
+        own_tree = tree_with_retention(folder / "tree", retention_s) if retention_s else ROOT
+        tree = release_tree(RELEASES[-1]) if is_upgraded else own_tree
         deployment = Deployment(folder, seed, tree, stack, measures_resources=retention_s > 0)
         operator = Operator(deployment)
         # Until the upgrade, avoid the known faults of the last release: it leaks into job logs, and cancels a fan-out that it interrupts.

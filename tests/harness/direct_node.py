@@ -21,8 +21,18 @@ from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import CancelUnstarted
-from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import (
+    AnyCommand,
+    Cancel,
+    CancelUnstarted,
+    Create,
+    DiscardJob,
+    Redrive,
+    ReleaseLease,
+    Reply,
+    RunNow,
+    UpdateJob,
+)
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status

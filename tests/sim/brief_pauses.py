@@ -15,7 +15,6 @@ from pathlib import Path
 
 from tests.harness.brief_pauses import run_job, run_job_after_pause
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
 from wheelsched.client import Client
 
 

@@ -18,7 +18,7 @@ _DEFAULTS: Final = JobSpec()
 
 
 def as_stored(wanted: Definition, stored: Definition) -> Definition:
-    """Return `wanted` with the stored template if the two definitions differ only in a record that has no effect. Otherwise return it as is."""
+    """Return `wanted` with the stored template if the two definitions differ only in a record that has no effect, or else as it is."""
     if wanted.spec == stored.spec:
         return wanted
     unrecorded = replace(wanted, spec=_without_needless_record(wanted.spec))

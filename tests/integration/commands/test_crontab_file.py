@@ -2,15 +2,12 @@
 
 import os
 import re
-import time
 
 import pytest
 from structlog.testing import capture_logs
 
 from wheelsched.commands.crontab_file import CrontabFile
 from wheelsched.commands.crontab_keeper import SETTLED_POLLS, CrontabKeeper
-from wheelsched.cron import ZoneData
-from wheelsched.worker.options import UsageError
 
 TEXT = "PASSWORD=hunter2\n5 4 * * * backup --all%swordfish\n@hourly report\n"
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.harness.releases import ROOT, release_tree
 from tests.sim.feature_mix.__main__ import run_seed
 from wheelsched.core.schemas.jobs import JobCreate
 from wheelsched.model.formats import OLDEST_SERVED

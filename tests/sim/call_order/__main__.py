@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import argparse
 import gc
-import os
-import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 from tests.harness.isolation import isolate_network
 from tests.harness.logs import quiet_logs
-from tests.harness.releases import release_tree
-from tests.sim.call_order.callers import HERE, ROOT, open_callers
+from tests.sim.call_order.callers import open_callers
 from tests.sim.call_order.story import FEATURES, run_seed
 from tests.sim.seed_options import add_seed_options, seeds_of
 

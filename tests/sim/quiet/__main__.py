@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
-import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 import structlog
 
-from tests.harness.releases import ROOT, release_tree
 from tests.sim.quiet.faults import FAULTS
 from tests.sim.quiet.features import FEATURES
 from tests.sim.quiet.renewals import RENEWALS
