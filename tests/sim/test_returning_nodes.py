@@ -54,10 +54,14 @@ async def test_a_node_obeys_after_it_was_drained_and_lost_its_place(monkeypatch,
 
 
 async def test_the_simulation_finds_a_node_that_serves_without_a_place_in_the_meta_group(monkeypatch):
-    monkeypatch.setattr(placement, "_meta_change", lambda *_: None)
-    monkeypatch.setattr(MetaGate, "mark_for_peers", lambda _: None)
-    with pytest.raises(AssertionError, match="changes_are_obeyed"):
-        await test_a_node_obeys_after_it_was_drained_and_lost_its_place(monkeypatch, 4)
+    async with running(monkeypatch, 4) as cluster:
+        await retire_n2(cluster)
+        monkeypatch.setattr(placement, "_meta_change", lambda *_: None)
+        monkeypatch.setattr(MetaGate, "mark_for_peers", lambda _: None)
+        await asyncio.sleep(1)
+        await cluster.start_node("n2")
+        with pytest.raises(AssertionError, match="changes_are_obeyed"):
+            await check_that_n2_obeys(cluster)
 
 
 @pytest.mark.parametrize("step", ["start", "replace"])
