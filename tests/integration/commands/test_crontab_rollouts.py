@@ -16,8 +16,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.harness.crontab_machines import CrontabMachine
+from wheelsched.commands import crontab_identity
 from wheelsched.commands.crontab_file import DIGEST_TIMEOUT_S
-from wheelsched.commands.crontab_identity import LineBinding, _Family
 from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.testing import open_test_node
 from wheelsched.worker import Fatal, Snooze
@@ -233,8 +233,8 @@ async def test_a_pause_a_setting_and_a_run_stay_with_their_line(tmp_path, seed):
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "findings"),
     [
-        (_Family, "_pair_by_variables", lambda *_, **__: None, {PAUSE_MOVED, SETTING_MOVED}),
-        (LineBinding, "owns_run", lambda *_: True, {OTHER_LINE}),
+        (crontab_identity._Family, "_pair_by_variables", lambda *_, **__: None, {PAUSE_MOVED, SETTING_MOVED}),
+        (crontab_identity, "line_id", lambda _: "0", {OTHER_LINE}),
     ],
     ids=["lines are matched without their variables", "a run belongs to whichever line has its name"],
 )

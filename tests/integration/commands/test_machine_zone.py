@@ -45,7 +45,7 @@ def test_a_stale_name_in_etc_timezone_is_ignored(zone_with):
 
 
 def test_a_link_to_an_alias_gives_the_zones_own_name(zone_with):
-    assert zone_with(link="Asia/Tokyo", rules="Asia/Tokyo", alias="Japan") == "Asia/Tokyo"
+    assert zone_with(link="Asia/Tokyo", rules="Asia/Tokyo", alias="Japan", timezone="Japan") == "Asia/Tokyo"
 
 
 def test_a_name_that_contradicts_the_local_time_is_not_used(zone_with):

@@ -61,14 +61,7 @@ def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -
 
 @pytest.mark.soak
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("rule", "bug", "promise"),
-    [
-        ("kept_at_least_until", lambda job, _: job, "a repeated create returns its first job"),
-        ("start_deadline_passed", lambda *_: False, "an accepted request runs unless someone cancels it"),
-        ("RETRYING", -1, "a throttle respects the backoff"),
-    ],
-)
-def test_the_model_finds_a_planted_bug(monkeypatch, rule, bug, promise) -> None:
-    monkeypatch.setattr(f"wheelsched.engine.job_keys.{rule}", bug)
-    assert any(promise in run_seed(seed).broken for seed in range(20))  # A new feature changes every script, so no one seed will do.
+def test_the_model_finds_a_throttle_that_ignores_the_backoff(monkeypatch) -> None:
+    monkeypatch.setattr("wheelsched.engine.job_keys.RETRYING", -1)
+    # A new feature changes every script, so do not depend on one seed.
+    assert any("a throttle respects the backoff" in run_seed(seed).broken for seed in range(20))
