@@ -19,7 +19,7 @@ cluster:
   replace_after_s: 1800
   # Stop a group while most of its standby copies are further behind than this. At least 5, or 0 for no limit. (0 to 3,600)
   standby_lag_max_s: 0
-  # Newest data format that this node agrees to, for a rollback. At least 7, or 0 for no limit. (0 to 127)
+  # Newest data format that this node agrees to, for a rollback. At least 8, or 0 for no limit. (0 to 127)
   format_max: 0
   # File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.
   secret_file: ""

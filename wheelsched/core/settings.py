@@ -120,7 +120,7 @@ class ClusterSettings(_Section, frozen=True):
         ),
     ] = 0
     format_max: Annotated[
-        int, Meta(ge=0, le=127, description="Newest data format that this node agrees to, for a rollback. At least 7, or 0 for no limit.")
+        int, Meta(ge=0, le=127, description="Newest data format that this node agrees to, for a rollback. At least 8, or 0 for no limit.")
     ] = 0
     secret_file: Annotated[
         str, _doc("File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.")
