@@ -74,7 +74,9 @@ def test_this_version_has_its_section() -> None:
 
 def test_the_example_of_postponing_a_switch_names_the_previous_format() -> None:
     """A node whose data has a higher format than `format_max` does not start."""
-    assert re.findall(r"format_max: (\d+)", (ROOT / "docs/operate/upgrading.md").read_text(encoding="utf-8")) == [str(NEWEST_FORMAT - 1)]
+    assert set(re.findall(r"format_max: (\d+)", (ROOT / "docs/operate/upgrading.md").read_text(encoding="utf-8"))) == {
+        str(NEWEST_FORMAT - 1)
+    }
 
 
 def test_no_page_or_setting_names_a_path_of_one_machine() -> None:
