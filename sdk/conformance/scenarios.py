@@ -277,9 +277,9 @@ async def repeated_signal(trial: Trial) -> None:
 async def release(trial: Trial) -> None:
     rule = Rule.RELEASE_ON_SHUTDOWN
     await trial.connect()
-    await trial.start_worker(slots=4, grace_s=1)
+    await trial.start_worker(slots=5, grace_s=1)
     job = await trial.start_held_job(rule)
-    reacting = {reaction: await trial.start_held_job(rule, on_stop=reaction) for reaction in ("swallow", "wrap", "retry")}
+    reacting = {reaction: await trial.start_held_job(rule, on_stop=reaction) for reaction in ("swallow", "return", "wrap", "retry")}
     trial.send_sigterm()
     await trial.wait_exit(rule)
     outcome = await trial.first_outcome(job.job_id)

@@ -17,6 +17,7 @@ from wheelsched.testing import perform
 from wheelsched.testing.perform import run_attempt
 from wheelsched.worker import App, SoftTimeout, Stopped
 from wheelsched.worker.attempt.current import local_claim
+from wheelsched.worker.outcomes import StopReason
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -149,6 +150,23 @@ async def test_a_late_success_counts_unless_the_handler_has_learnt_of_its_timeou
         getattr(job, look)
 
     assert (await perform(handle, timeout_s=60)).outcome == outcome
+
+
+@pytest.mark.parametrize("reason", [StopReason.TIMEOUT, StopReason.SHUTDOWN])
+@pytest.mark.parametrize(("look", "checkpoint"), [("job_id", {"steps": {"send": 18}}), ("should_stop", None)])
+async def test_a_step_that_has_seen_a_stop_is_not_saved(reason, look, checkpoint):
+    def handle(job):
+        def send():
+            job._signs.stopped_for = reason
+            getattr(job, look)
+            return 18
+
+        try:
+            job.step_blocking("send", send)
+        finally:
+            job._signs.stopped_for = None  # `perform` has no outcome for a shutdown.
+
+    assert (await perform(handle)).job.checkpoint == checkpoint
 
 
 @in_virtual_time

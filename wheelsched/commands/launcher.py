@@ -81,6 +81,7 @@ class Launcher:
         finally:
             self._guard.on_ended(process.pid)
             await output.finish()
+        job._signs.knows_of_stop = False  # The command has ended by itself, so a stop came too late to affect it.
         if code == 0:
             return None
         cause = {"exit_code": code} if code > 0 else {"signal": -code}

@@ -63,6 +63,8 @@ async def hold(job: Job, url: str, on_stop: str | None) -> None:
             case "swallow":
                 with suppress(Stopped, asyncio.CancelledError):
                     await job.step("next", lambda: asyncio.sleep(0))
+            case "return":
+                return
             case "wrap":
                 raise RuntimeError("the request failed") from None
             case "retry":

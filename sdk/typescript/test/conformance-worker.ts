@@ -7,7 +7,7 @@ type Action =
   | { action: "fail"; message: string; times: number; crash?: boolean }
   | { action: "fatal"; message: string }
   | { action: "large"; length: number; unencodable?: boolean }
-  | { action: "hold"; url: string; acknowledge?: boolean; on_stop?: "ignore" | "swallow" | "wrap" | "retry" }
+  | { action: "hold"; url: string; acknowledge?: boolean; on_stop?: "ignore" | "return" | "swallow" | "wrap" | "retry" }
   | { action: "count"; to: number; reset?: boolean }
   | { action: "log"; lines: number; length: number };
 
@@ -43,6 +43,7 @@ const handle: Handler<Action> = async (job, signal) => {
       } catch (error) {
         if (payload.on_stop === "wrap") throw new Error("the request failed");
         if (payload.on_stop === "retry") throw new RetryError("the request failed", { afterS: 60 });
+        if (payload.on_stop === "return") return null;
         if (payload.on_stop !== "swallow") throw error;
         await job.step("next", () => null).catch(() => {});
       }

@@ -398,18 +398,39 @@ for (const kind of ["checkpoint", "step"]) {
   });
 }
 
-test("an aborted handler can save one more checkpoint, and gets a warning if it returns", async (t) => {
-  const logged = t.mock.method(console, "error", () => {});
-  const handler: Handler = async (job, signal) => {
-    void worker.close();
-    await until(() => signal.aborted);
-    await job.saveCheckpoint(1);
-    await job.saveCheckpoint(1);
-    return job.checkpoint;
-  };
-  const { worker, outcomes } = await work(t, [{}], handler, { graceS: 0 });
-  assert.equal((await outcomes())[0]?.result, 1);
-  assert.match(String(logged.mock.calls[0]?.arguments[1]), /returned after it was told to stop/);
+for (const hasLooked of [true, false]) {
+  test(`a handler that returns after the grace period ${hasLooked ? "is released if it has" : "succeeds if it has not"} seen the abort`, async (t) => {
+    const handler: Handler = async (_job, signal) => {
+      void worker.close();
+      await until(() => (hasLooked ? signal.aborted : Reflect.get(AbortSignal.prototype, "aborted", signal)));
+    };
+    const { worker, running, requests, completions } = await work(t, [{}], handler, { graceS: 0 });
+    await running;
+    assert.deepEqual([requests.some(({ path }) => path.endsWith(":release")), completions.size], [hasLooked, hasLooked ? 0 : 1]);
+  });
+}
+
+for (const ending of ["throws", "returns"]) {
+  test(`an aborted handler can save one more checkpoint, which ${ending === "throws" ? "stays" : "is undone"} if it ${ending}`, async (t) => {
+    const handler: Handler = async (job, signal) => {
+      void worker.close();
+      await until(() => signal.aborted);
+      await job.saveCheckpoint(1);
+      await job.saveCheckpoint(1);
+      if (ending === "throws") signal.throwIfAborted();
+    };
+    const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+    await running;
+    assert.equal(requests.findLast(({ path }) => path.endsWith(":checkpoint"))?.body.state, ending === "throws" ? 1 : null);
+    assert.ok(requests.some(({ path }) => path.endsWith(":release")));
+  });
+}
+
+test("a step that has seen its timeout is not saved", async (t) => {
+  const handler: Handler = (job, signal) => job.step("send", () => until(() => signal.aborted));
+  const { outcomes, requests } = await work(t, [{ timeout_s: 0.05 }], handler);
+  assert.equal((await outcomes())[0]?.outcome, "retryable_failure");
+  assert.ok(!requests.some(({ path }) => path.endsWith(":checkpoint")));
 });
 
 /** Runs `rest` after the grace period, in a job whose checkpoint is 0. Returns the last checkpoint and whether the job was released. */

@@ -293,8 +293,8 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot_but_keeps_its_lease(
         finally:
             end.set()
         report = server.wait_report(hanging)
-    # In the other cases, the handler itself was stopped.
-    assert report["outcome"] == ("succeeded" if kind in ("thread", "deaf coroutine") else "retryable_failure")
+    # In the other cases, the handler has seen its timeout.
+    assert report["outcome"] == ("succeeded" if kind == "thread" else "retryable_failure")
     (line,) = [line for line in lines if line["event"] == "handler_abandoned"]
     assert line["job_id"] == hanging.job_id and "in stuck_here" in line["stack"]
 

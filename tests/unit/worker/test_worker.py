@@ -923,9 +923,9 @@ def test_a_thread_that_ends_in_the_instant_it_is_left_behind_is_reported(server:
 
 
 def test_a_coroutine_may_finish_its_cleanup_when_it_is_stopped(server: FakeServer) -> None:
-    """What it returns then counts: the work is done."""
+    """It has not finished its work, even if it then returns."""
     app = app_of(server, grace_s=0.0)
-    started = threading.Event()
+    started, cleaned_up = threading.Event(), threading.Event()
 
     @app.task("mail")
     async def work(job: Job) -> str:
@@ -934,6 +934,7 @@ def test_a_coroutine_may_finish_its_cleanup_when_it_is_stopped(server: FakeServe
             await asyncio.sleep(60)
         except asyncio.CancelledError:
             await asyncio.sleep(0.01)
+            cleaned_up.set()
         return "half of it"
 
     job = server.add("mail")
@@ -941,8 +942,27 @@ def test_a_coroutine_may_finish_its_cleanup_when_it_is_stopped(server: FakeServe
         wait(started)
         run.stop()
         run.join()
-    assert job.reports[0]["result"] == "half of it"
-    assert server.released == []
+    assert cleaned_up.is_set()
+    assert (job.reports, server.released) == ([], [job.job_id])
+
+
+@pytest.mark.parametrize("has_looked", [True, False])
+def test_a_thread_that_returns_after_the_grace_period_succeeds_unless_it_has_seen_the_stop(server: FakeServer, has_looked: bool) -> None:
+    app = app_of(server, grace_s=0.0)
+    started = threading.Event()
+
+    @app.task("mail")
+    def work(job: Job) -> None:
+        started.set()
+        while not (job.should_stop if has_looked else job._signs.is_stopping()):
+            time.sleep(0.005)
+
+    job = server.add("mail")
+    with running(app) as run:
+        wait(started)
+        run.stop()
+        run.join()
+    assert (len(server.released), len(job.reports)) == ((1, 0) if has_looked else (0, 1))
 
 
 @pytest.mark.slow

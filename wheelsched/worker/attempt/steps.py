@@ -42,7 +42,7 @@ class RunningStep:
     has_context = True  # False in a thread that has not inherited the job's context variables
     outer_steps: Sequence[RunningStep] = ()
     _cancel_message: Any = None
-    has_skipped_inner_step = False
+    is_cut_short = False  # It has learnt of a timeout or a shutdown, or an inner step was skipped.
     deferred_cancellations = 0
     is_given_up = False
     _timer: asyncio.TimerHandle | None = None

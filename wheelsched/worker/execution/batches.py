@@ -119,7 +119,7 @@ class _Call:
     def is_cut_short(self) -> bool:
         """Return whether a handler that has returned may have left work undone."""
         lead = self._lead._signs
-        return lead.lost_programs or lead.knows_of_timeout or any(member.job._signs.knows_of_timeout for member in self._members)
+        return lead.lost_programs or lead.knows_of_stop or any(member.job._signs.knows_of_stop for member in self._members)
 
 
 @dataclass(slots=True)

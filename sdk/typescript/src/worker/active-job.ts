@@ -77,7 +77,7 @@ export interface JobServices {
   store(token: string, checkpoint?: string): Promise<void>;
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
-  runStep(token: string, name: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
+  runStep(token: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
   runSave(token: string, checkpoints: Checkpoints, state: unknown): Promise<void>;
   warn(token: string, problem: string): void;
   /** Returns whether the handler has ended or been asked to stop. */
@@ -121,7 +121,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
     step<Result>(name: string, run: () => Result) {
       if (checkpoints?.unsavedSteps.has(name))
         services.warn(leaseToken, `repeats step ${JSON.stringify(name.slice(0, 100))}, although only its save has failed`);
-      const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, name, run, save)));
+      const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, run, save)));
       return harmless(stepping) as Promise<Awaited<Result>>;
     },
     async upstream<Result>(task: string) {

@@ -51,8 +51,8 @@ export class Attempt {
   snoozeReason: ReleaseRequest["reason"];
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
-  /** Whether the handler may have seen the abort of its timeout before it ended. */
-  knowsOfTimeout = false;
+  /** Whether the handler may have seen the abort of a timeout or a shutdown before it returned. It has then not finished. */
+  knowsOfStop = false;
   /** Whether the attempt has lost its slot after a timeout. It keeps its lease, so that no retry runs beside it. */
   isAbandoned = false;
   /** Present once the handler has logged something. */
@@ -68,7 +68,6 @@ export class Attempt {
   readonly #onEnded: (ending: Ending) => void;
   readonly #onAbandoned: () => void;
   #ending: Ending | undefined;
-  #wasAbortDelayed = false;
   #abortedAtMs: number | undefined;
   /** Present once the handler is being stopped. */
   #watch: AbortWatch | undefined;
@@ -109,8 +108,8 @@ export class Attempt {
       }
       if (job.payloadRef !== undefined) attachBlob(job, await download(job.payloadRef, this));
       ending = { type: "returned", result: await calls.call(handler, job, signal) };
-      this.knowsOfTimeout = this.stopReason === "timeout" && this.mayHaveSeenAbort;
-      if (this.#lateSave && this.#wasAbortDelayed) await this.#undoLateSave();
+      this.knowsOfStop = this.mayHaveSeenStop;
+      if (this.#lateSave) await this.#undoLateSave();
     } catch (error) {
       ending = { type: "threw", error };
     }
@@ -158,9 +157,9 @@ export class Attempt {
     }
   }
 
-  /** Whether a step that returns now may have caught a shutdown's abort. One that has outlasted the abort and its handler has not. */
+  /** Whether a step that returns now may have caught the abort. One that has outlasted the abort and its handler has not. */
   #mayHaveCaughtAbort(): boolean {
-    if (!this.#isLeaving || this.#abortedAtMs === undefined || !this.mayHaveSeenAbort) return false;
+    if (this.#abortedAtMs === undefined || !this.mayHaveSeenStop) return false;
     return this.phase === "running" || performance.now() - this.#abortedAtMs < REACTION_MS;
   }
 
@@ -176,6 +175,11 @@ export class Attempt {
   /** Whether the handler may know of the abort, from its signal or from a refused step. */
   get mayHaveSeenAbort(): boolean {
     return this.#isAborted && (this.hasSkippedStep || this.#watch?.isSeen === true);
+  }
+
+  /** Whether the handler may know of a timeout or a shutdown, after which its job can run again. */
+  get mayHaveSeenStop(): boolean {
+    return (this.stopReason === "timeout" || this.stopReason === "shutdown") && !this.isAcknowledged && this.mayHaveSeenAbort;
   }
 
   /** The time until the attempt's timeout. */
@@ -201,7 +205,6 @@ export class Attempt {
     const canResume = !this.isAcknowledged && (this.checkpoints !== undefined || this.job.checkpoint != null);
     if (canResume && this.stopReason === undefined) {
       this.stopReason = "shutdown";
-      this.#wasAbortDelayed = true;
       this.#watch = new AbortWatch(this.#abort);
       this.#timers.push(setTimeout(() => this.stop("shutdown"), ABORT_DELAY_MS));
     } else {
@@ -276,7 +279,7 @@ export class Attempt {
   /** Stops waiting, except after a timeout. A handler's success or fatal error stands, because its job will not run again. */
   #onStuck(reason: StopReason): void {
     const ending = this.#ending;
-    const isFinal = ending?.type === "threw" ? ending.error instanceof FatalError : !this.hasSkippedStep && !this.knowsOfTimeout;
+    const isFinal = ending?.type === "threw" ? ending.error instanceof FatalError : !this.hasSkippedStep && !this.knowsOfStop;
     if (ending && isFinal) {
       this.#end(ending);
     } else if (reason === "timeout" && this.stopReason !== "lease-lost") {

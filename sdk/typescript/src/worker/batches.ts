@@ -212,7 +212,7 @@ class SharedCall {
 
   /** Whether a handler that has returned may have left work undone, because it has seen a timeout. */
   get isCutShort(): boolean {
-    if (this.stopReason !== "timeout") return false;
+    if (this.stopReason !== "timeout" && this.stopReason !== "shutdown") return false;
     return this.#watch?.isSeen === true || this.#members.some(({ attempt }) => attempt.mayHaveSeenAbort);
   }
 

@@ -22,8 +22,8 @@ function decide(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
   const { token, isAcknowledged, hasSkippedStep } = attempt;
   if (ending.type === "abandoned") return { type: "abandon" };
   if (attempt.stopReason === "lease-lost") return { type: "forget" };
-  // The work is done, even if the handler was asked to stop. But one that has seen its timeout has probably left work undone.
-  if (ending.type === "returned" && !hasSkippedStep && (!attempt.knowsOfTimeout || isAcknowledged)) {
+  // The work is done, even if the handler was asked to stop. But one that has seen a timeout or a shutdown has not finished.
+  if (ending.type === "returned" && !hasSkippedStep && !attempt.knowsOfStop) {
     return { type: "report", outcome: succeeded(token, ending.result, codec), result: ending.result };
   }
   const reason = attempt.stopReason;
