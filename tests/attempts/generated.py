@@ -186,11 +186,17 @@ class Worker:
             await asyncio.sleep(self.rng.uniform(0, 1))
             self.owner.on_cancel_requested(token) if is_cancelled else self.owner.on_lease_lost(token, "stale")
 
+    def transport(self):
+        return SlowTransport(self.node)
+
+    def shut_down(self):
+        self.app.stop()
+
     async def work(self, for_s):
         # The modules are found through their classes, so that this also runs on releases with another layout.
         runner = sys.modules[sys.modules[App.__module__].Runner.__module__]
         with (
-            patch.object(runner, "AsyncClient", lambda *_, **__: AsyncClient(transport=SlowTransport(self.node))),
+            patch.object(runner, "AsyncClient", lambda *_, **__: AsyncClient(transport=self.transport())),
             patch.object(runner, "watching", lambda *_: nullcontext()),
             patch.object(sys.modules[runner.ClaimLoops.__module__].StallWatch, "watching", lambda *_: nullcontext()),
             patch.object(runner.attempts, "Heartbeats", self.as_heartbeats),
@@ -199,7 +205,7 @@ class Worker:
             serving = asyncio.create_task(self.app.serve())
             await asyncio.sleep(for_s)
             self.stopped_at_s = now_s()
-            self.app.stop()
+            self.shut_down()
             await serving
 
 
@@ -244,10 +250,10 @@ def run_in_virtual_time(coroutine, loop_factory=VirtualLoop):
         return runner.run(coroutine)
 
 
-def main(first, end):
+def main(first, end, run=run_seed):
     totals, has_problems = Counter(), False
     for seed in range(first, end):
-        problems, statuses = run_seed(seed)
+        problems, statuses = run(seed)
         totals += statuses + Counter(problem.partition(":")[0] for problem in problems)
         has_problems |= bool(problems)
         for problem in problems:

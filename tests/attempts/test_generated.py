@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.attempts import batches
 from tests.attempts.generated import run_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -13,3 +14,11 @@ def test_no_step_is_skipped_or_repeated(seed_count):
         problems, statuses = run_seed(seed)
         assert not problems, f"replay with: python -m tests.attempts.generated {seed} {seed + 1}"
         assert statuses["SUCCEEDED"]
+
+
+@pytest.mark.parametrize("seed_count", [6, pytest.param(250, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+def test_no_job_of_a_batch_is_skipped_or_repeated(seed_count):
+    for seed in range(seed_count):
+        problems, counts = batches.run_seed(seed)
+        assert not problems, f"replay with: python -m tests.attempts.batches {seed} {seed + 1}"
+        assert counts["SUCCEEDED"] and counts["shared calls"]

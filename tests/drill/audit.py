@@ -282,15 +282,15 @@ def options_held(evidence: Evidence) -> Iterator[Finding]:
 
 
 def batches_kept_jobs_apart(evidence: Evidence) -> Iterator[Finding]:
-    """9. No batch was too large or held a retry, and only a shared call that raised was repeated, with each job alone."""
+    """9. No batch was too large or held a suspect, and only a shared call that raised was repeated, with each job alone."""
     previous: dict[tuple[str, int], Event] = {}
     for call in evidence.of_kind["batch"]:
         is_shared = len(call.runs) > 1
         if len(call.runs) > call.max_size:
             yield Finding("a batch was too large", call.runs[0][0], f"{len(call.runs)} jobs")
-        for job, token, attempt in call.runs:
-            if is_shared and attempt > 1:
-                yield Finding("a retry shared a batch", job)
+        for job, token, is_suspect in call.runs:
+            if is_shared and is_suspect:
+                yield Finding("a suspect shared a batch", job)
             if (earlier := previous.get((job, token))) and (is_shared or len(earlier.runs) == 1 or not earlier.raises):
                 yield Finding("a batch handler got an attempt twice", job)
             previous[job, token] = call

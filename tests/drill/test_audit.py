@@ -31,8 +31,8 @@ def retried(waits_s, planned_s):
     return event("retried", delays_s=[2, 1, 900], waits_s=waits_s, planned_s=planned_s)
 
 
-def batch(*jobs, attempt=1, raises=False):
-    return event("batch", job=None, runs=[[job, 1, attempt] for job in jobs], max_size=2, raises=raises)
+def batch(*jobs, is_suspect=False, raises=False):
+    return event("batch", job=None, runs=[[job, 1, is_suspect] for job in jobs], max_size=2, raises=raises)
 
 
 def parent_and_child(outcome):
@@ -121,7 +121,7 @@ VIOLATIONS = [
     (8, "a replaced job was retried after its successor had started", [event("replaced", successor="b"), started(15, 1, job="b")], []),
     (8, "a backfill missed runs", [event("checked", problem="a backfill missed runs", expected=4, found=3)], []),
     (9, "a batch was too large", [batch("a", "b", "c")], []),
-    (9, "a retry shared a batch", [batch("a", "b", attempt=2)], []),
+    (9, "a suspect shared a batch", [batch("a", "b", is_suspect=True)], []),
     (9, "a batch handler got an attempt twice", [batch("a", "b"), batch("a")], []),
     (9, "a batch handler got an attempt twice", [batch("a", raises=True), batch("a")], []),
     (9, "a batch handler got an attempt twice", [batch("a", "b", raises=True), batch("a", "b")], []),
@@ -159,7 +159,7 @@ ALLOWED = {
     "warnings on a busy machine": [event("warned", text="[warning] backup_gap"), event("warned", text="[warning] peers_slow")],
     "a declined refund": [event("warned", text="ERROR job job_1 in queue transfer is dead after attempt 1: HTTP Error 402")],
     "a promised result": [event("checked", problem="a backfill missed runs", expected=4, found=4)],
-    "a failed batch whose jobs run alone": [batch("a", "b", raises=True), batch("a", raises=True), batch("b"), batch("c", attempt=2)],
+    "a failed batch whose jobs run alone": [batch("a", "b", raises=True), batch("a", raises=True), batch("b"), batch("c", is_suspect=True)],
 }
 
 

@@ -747,6 +747,16 @@ class Writer:
         for _ in range(2):
             self._now_ms += 10 * MINUTE_MS
             self.enter(DATA, c.PurgeFinishedJobs("a", "s", Status.CANCELLED, self._now_ms))
+        if self._format > 8:
+            self._mark_suspects()
+
+    def _mark_suspects(self) -> None:
+        """End a job's attempts in each way that makes it a suspect. The last one makes it DEAD."""
+        job_id = keyed_job_id("a", "suspect")
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(max_attempts=2)), b"1"))
+        self.enter(DATA, c.ReleaseLease(*self._start(job_id), is_suspect=True))
+        for outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT):
+            self.enter(DATA, c.ExpireAttempt(*self._start(job_id), outcome, 0))
 
     def _snooze_often(self) -> None:
         """Snooze one job until its oldest history rows are dropped."""

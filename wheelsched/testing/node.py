@@ -329,7 +329,8 @@ async def _end_attempt(client: AsyncClient, app: App, end: Ended) -> Ended:
         if end.log and (job_logs == "always" or is_failure(Completion(token, end.outcome, end.error))):
             await client.heartbeat(token, log=end.log)
         if not end.uses_attempt:
-            await client.release(token, delay_s=end.retry_after_s or (0.001 if end.job._signs.is_acknowledged else None))
+            signs = end.job._signs
+            await client.release(token, delay_s=end.retry_after_s or (0.001 if signs.is_acknowledged else None), suspect=signs.is_suspect)
             return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
         return await _report(client, token, end)
     except WheelschedError as error:

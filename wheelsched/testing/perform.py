@@ -173,7 +173,10 @@ async def run_batch(
     task: BatchTask, claims: Sequence[ClaimedJob], *, hooks: Hooks | None = None, link: LocalLink | None = None
 ) -> list[Ended]:
     """Run a batch handler on claimed jobs without waiting for more, and leave it to the caller to report them."""
-    with closing(_starter_for(task, hooks)) as starter, closing(Batches({task.kind: starter}, lambda _: 0)) as batches:
+    with (
+        closing(_starter_for(task, hooks)) as starter,
+        closing(Batches({task.kind: starter}, lambda *_: True, has_hooks=bool(hooks and hooks.around))) as batches,
+    ):
         return await asyncio.gather(*(_run_with(batches, task, claimed, link=link) for claimed in claims))
 
 

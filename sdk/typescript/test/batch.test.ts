@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type ActiveJob, type BatchHandler, batch, byName, Client, FatalError, type Handler, RetryError, Worker } from "wheelsched";
-import { problem, until } from "./fake-node.js";
+import { problem, type Received, until } from "./fake-node.js";
 import { work } from "./fake-work.js";
 
 const jobsOf = (...payloads: unknown[]) => payloads.map((payload) => ({ payload }));
@@ -40,19 +40,29 @@ test("a poisoned job fails alone, and the second call gets the payloads as they 
   const { outcomes, problems } = await work(t, jobsOf(["a"], ["poison"], ["b"]), byName({}, handler));
   assert.deepEqual(kinds(await outcomes()), ["succeeded", "fatal_failure", "succeeded"]);
   assert.deepEqual(sizes, [3, 1, 1, 1]);
-  assert.match(problems.join(), /a batch of 3 jobs in queue q failed/);
+  assert.match(problems.join(), /a batch in queue q failed, so 3 of its jobs/);
 });
 
-test("a partial batch runs after the longest wait, and jobs that were handed out before run alone", async (t) => {
+test("a partial batch runs after the longest wait, and only the jobs that may have hung or crashed a call run alone", async (t) => {
   const sizes: number[] = [];
   const handler = batch((jobs) => ({ rowCount: sizes.push(jobs.length) }), { maxSize: 10, maxWaitS: 0.02 });
-  const { outcomes } = await work(t, [{}, {}, { redelivered: true }, { redelivered: true }], handler);
-  assert.deepEqual(kinds(await outcomes()), Array(4).fill("succeeded"));
-  assert.deepEqual(sizes.sort(), [1, 1, 2]);
+  const redelivered = [false, false, true, true, undefined, undefined].map((suspect) => ({ redelivered: true, suspect }));
+  const { outcomes } = await work(t, [{}, ...redelivered], handler);
+  assert.deepEqual(kinds(await outcomes()), Array(7).fill("succeeded"));
+  assert.deepEqual(sizes.sort(), [1, 1, 1, 1, 3]);
 });
 
 test("outcomes that cannot be matched with jobs are neither a success nor repeated", async (t) => {
-  for (const returned of [[], new Map(), new Error("one"), { job: new Error("one") }, [FatalError, 1], [Error, 1], RetryError]) {
+  for (const returned of [
+    [1],
+    new Map(),
+    [1, 2].values(),
+    new Set([new Error("one")]),
+    new Error("one"),
+    { job: new Error("one") },
+    [FatalError, Error],
+    RetryError,
+  ]) {
     const handler = t.mock.fn(() => returned);
     const outcomes = await (await work(t, jobsOf(1, 2), waiting(2, handler))).outcomes();
     assert.deepEqual(kinds(outcomes), ["fatal_failure", "fatal_failure"]);
@@ -61,13 +71,85 @@ test("outcomes that cannot be matched with jobs are neither a success nor repeat
   }
 });
 
-test("a timeout of a batch uses no attempt, even if the handler returns on the abort", async (t) => {
-  const handler = waiting(2, async (jobs, signal) => {
-    if (jobs.length > 1) await once(signal, "abort");
-  });
-  const { completions, requests } = await work(t, [{ timeout_s: 0.05 }, {}], handler);
-  await until(() => completions.size === 1 && releases(requests) === 1);
-  assert.equal(completions.get("1")?.outcome, "succeeded");
+test("an empty array, and a collection without errors, are the success of all", async (t) => {
+  for (const returned of [[], new (class Rows extends Array {})(), new Set([1]), Buffer.from("ok")]) {
+    const { outcomes } = await work(
+      t,
+      jobsOf(1, 2),
+      waiting(2, () => returned),
+    );
+    assert.deepEqual(kinds(await outcomes()), ["succeeded", "succeeded"]);
+  }
+});
+
+test("a timeout releases the jobs as suspects if the handler returns no outcomes on the abort", async (t) => {
+  for (const returned of [undefined, [], [1]]) {
+    const handler = waiting(2, (_jobs, signal) => once(signal, "abort").then(() => returned));
+    const { completions, requests } = await work(t, [{ timeout_s: 0.05 }, {}], handler);
+    await until(() => releases(requests) === 2);
+    assert.deepEqual([completions.size, requests.filter(({ body }) => body?.suspect).length], [0, 2]);
+  }
+});
+
+test("a suspect is released even if the node does not know that field", async (t) => {
+  const handler = waiting(2, (_jobs, signal) => once(signal, "abort").then(() => {}));
+  const intercept = ({ body }: Received) => (body?.suspect ? problem(400, "invalid-request") : undefined);
+  const { completions, requests } = await work(t, [{ timeout_s: 0.05 }, {}], handler, { intercept });
+  await until(() => releases(requests) === 4);
+  assert.equal(completions.size, 0);
+});
+
+test("a batch of one that returns nothing on its timeout has timed out, whereas its listed outcome counts", async (t) => {
+  for (const returned of [undefined, [1]]) {
+    const { outcomes } = await work(
+      t,
+      [{ timeout_s: 0.05 }],
+      waiting(1, (_jobs, signal) => once(signal, "abort").then(() => returned)),
+    );
+    assert.deepEqual(kinds(await outcomes()), [returned ? "succeeded" : "retryable_failure"]);
+  }
+});
+
+for (const stop of ["timeout", "shutdown"]) {
+  for (const form of ["promises", "allSettled"]) {
+    test(`only the unfinished job of a batch with ${form} is released after a ${stop}`, async (t) => {
+      const sent: unknown[] = [];
+      const handler = waiting<number>(3, (jobs) => {
+        const sending = jobs.map((job) => sleep(job.payload, null, { signal: job.signal }).then(() => sent.push(job.payload)));
+        return form === "promises" ? sending : Promise.allSettled(sending);
+      });
+      const jobs = [{ payload: 0 }, { payload: 600_000, timeout_s: stop === "timeout" ? 0.2 : 3600 }, { payload: 1 }];
+      const { worker, completions, requests } = await work(t, jobs, handler, { graceS: 0 });
+      await until(() => sent.length === 2 && (form === "allSettled" || completions.size === 2));
+      await (stop === "timeout" ? until(() => releases(requests) === 1 && completions.size === 2) : worker.close());
+      const released = requests.filter(({ path }) => path.endsWith(":release")).map(({ path, body }) => [path, body?.suspect]);
+      assert.deepEqual(released, [["/v1/attempts/1:release", stop === "timeout" || undefined]]);
+      assert.deepEqual([kinds([...completions.values()]), sent.length], [["succeeded", "succeeded"], 2]);
+    });
+  }
+}
+
+test("batches that take all the slots together do not wait", { timeout: 50_000 }, async (t) => {
+  const handler = byName({ a: waiting(100, () => {}), b: waiting(100, () => {}) });
+  const jobs = Array.from({ length: 20 }, (_, index) => ({ labels: { task: index % 2 ? "a" : "b" } }));
+  const { completions } = await work(t, jobs, handler, { concurrency: 4 });
+  await until(() => completions.size > 20 - 4);
+});
+
+test("a batch does not wait while a limit holds its queue back", { timeout: 50_000 }, async (t) => {
+  let askedCount = 0;
+  const intercept = ({ body }: Received) =>
+    body?.heartbeats && { body: { results: body.heartbeats.map(() => ({ status: 200, queue_full: ++askedCount > 1 })) } };
+  const { outcomes } = await work(
+    t,
+    jobsOf(1, 2),
+    waiting(5, (jobs) => jobs.map(() => askedCount > 1)),
+    { intercept, leaseS: 600 },
+  );
+  assert.deepEqual(
+    (await outcomes()).map(({ result }) => result),
+    [true, true],
+  );
 });
 
 test("cancelling one job, or losing its lease, does not abort its batch", async (t) => {
@@ -155,9 +237,7 @@ test("steps are not available in a batch", async (t) => {
 test("wrong sizes are rejected at once", () => {
   for (const maxSize of [0, 1001, 2.5, "3", undefined]) assert.throws(() => batch(() => {}, { maxSize } as never), /maxSize/);
   for (const maxWaitS of [-1, 61, Number.NaN]) assert.throws(() => batch(() => {}, { maxSize: 2, maxWaitS }), /maxWaitS/);
-  const [client, large] = [new Client({ urls: "http://127.0.0.1:1" }), batch(() => {}, { maxSize: 11 })];
-  for (const q of [large, byName({ large })]) assert.throws(() => new Worker(client, { q }), /concurrency is 10; set it to 22/);
-  const worker = new Worker(client, { q: () => {} });
+  const worker = new Worker(new Client({ urls: "http://127.0.0.1:1" }), { q: () => {} });
   for (const concurrency of [0, Number.NaN, "4", 100_001]) assert.throws(() => Object.assign(worker, { concurrency }), /concurrency/);
   assert.equal(worker.concurrency, 10);
 });

@@ -25,7 +25,7 @@ async function batched(jobs) {
     record("started", job, { queue: trial, key: job.idempotencyKey, attempt: job.attempt, is_fenced: true });
   }
   const raises = jobs.some((job) => job.payload.fail === "whole call");
-  const runs = jobs.map((job) => [job.jobId, job.fencingToken, job.attempt]);
+  const runs = jobs.map((job) => [job.jobId, job.fencingToken, job.redelivered === true && job.suspect !== false]);
   record("batch", undefined, { queue, runs, max_size: BATCH_SIZE, raises });
   await sleep(200);
   if (raises) throw new FatalError("raised by the drill");

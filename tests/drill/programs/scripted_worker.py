@@ -87,7 +87,7 @@ async def batched(jobs):
             batched_runs.add((job.job_id, job.fencing_token))
             record_start(job)
     raises = any(job.payload.get("fail") == "whole call" for job in jobs)
-    runs = [[job.job_id, job.fencing_token, job.attempt] for job in jobs]
+    runs = [[job.job_id, job.fencing_token, job.redelivered and job._claimed.suspect is not False] for job in jobs]
     record.add("batch", queue=QUEUE, runs=runs, max_size=BATCH_SIZE, raises=raises)
     await asyncio.sleep(0.2)
     if raises:

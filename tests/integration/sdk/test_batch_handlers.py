@@ -2,13 +2,16 @@
 
 import asyncio
 import concurrent.futures
+import sqlite3
 import threading
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 
 import pytest
+from msgspec import UNSET
 
 from wheelsched.client import AsyncClient, Codec, NewJob
+from wheelsched.core.schemas.base import RequestModel
 from wheelsched.testing import open_test_node, perform, perform_batch
 from wheelsched.worker import App, Fatal, Job, Retry, current_job
 
@@ -23,6 +26,10 @@ KINDS = pytest.mark.parametrize("is_async", [True, False], ids=["coroutine", "th
 @dataclass
 class Row:
     number: int
+
+
+class OldRelease(RequestModel, kw_only=True):
+    delay_s = log = reason = suspect = UNSET  # These are no fields, so a request with one is rejected.
 
 
 @pytest.fixture
@@ -124,16 +131,149 @@ async def test_a_partial_batch_runs_after_the_longest_wait(node):
     assert await states(node, jobs) == [("SUCCEEDED", 1)] * 2
 
 
-async def test_jobs_that_were_handed_out_before_run_alone(node):
+ENDS = {
+    "retry": (lambda client, token: client.complete(token, "retryable_failure"), False),
+    "release": (lambda client, token: client.release(token), False),
+    "snooze": (lambda client, token: client.release(token, delay_s=1), False),
+    "timeout": (lambda client, token: client.complete(token, "retryable_failure", error={"type": "TimedOut"}), True),
+    "expiry": (lambda client, token: asyncio.sleep(0), True),
+    "suspect's release": (lambda client, token: client.release(token, suspect=True), True),
+}
+
+
+@pytest.mark.parametrize("format_max", [8, 9])
+@pytest.mark.parametrize("end", ENDS)
+async def test_a_job_runs_alone_only_if_it_may_have_hung_or_crashed_a_call(end, format_max):
+    app, sizes, (end_attempt, is_suspect) = new_app(), [], ENDS[end]
+    register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=2)
+    async with open_test_node(settings={"cluster": {"format_max": format_max}}) as node:
+        await enqueue(node, [1, 2])
+        for claimed in await node.client.claim("q", jobs_max=2, enforces_timeouts=True):
+            await end_attempt(node.client, claimed.lease_token)
+        for _ in range(2):
+            await node.advance(s=600)
+        await node.work_off(app)
+    assert sizes == ([1, 1] if is_suspect or format_max == 8 else [2])
+
+
+async def test_a_job_is_a_suspect_until_an_attempt_has_ended_in_another_way(node):
+    await enqueue(node, [1])
+    said = []
+    for end in ("expiry", "release", "retry", "suspect's release", "snooze", "retry", "retry"):
+        (claimed,) = await node.client.claim("q")
+        said.append(claimed.suspect)
+        await ENDS[end][0](node.client, claimed.lease_token)
+        for _ in range(2):
+            await node.advance(s=600)
+    assert said == [None, True, True, False, True, True, False]
+
+
+async def test_a_suspect_is_released_even_if_the_node_does_not_know_that_field(node, monkeypatch):
+    monkeypatch.setattr("wheelsched.api.handlers.attempts.ReleaseRequest", OldRelease)
+    jobs = await enqueue(node, [1], retry=ONCE)
+    (claimed,) = await node.client.claim("q")
+    await node.client.release(claimed.lease_token, suspect=True)
+    assert await states(node, jobs) == [("QUEUED", 0)]
+
+
+async def send_unless_it_hangs(job, sent):
+    if job.payload == "hangs":
+        await asyncio.Event().wait()
+    sent.append(job.payload)
+    return job.payload
+
+
+@KINDS
+@pytest.mark.parametrize("has_hook", [False, True])
+async def test_finished_jobs_of_a_batch_that_is_stopped_do_not_run_again(node, is_async, has_hook):
+    app, sent, committed = new_app(grace_s=0), [], []
+
+    def transaction(job):
+        yield
+        committed.extend(sent)
+
+    if has_hook:
+        app.around(transaction)
+    register(app, is_async, lambda jobs: [send_unless_it_hangs(job, sent) for job in jobs], max_size=3)
+    jobs = await enqueue(node, ["a", "hangs", "b"], retry=ONCE)
+    async with working(app, node):
+        await until(lambda: len(sent) == 2 and reported(app) == (0 if has_hook else 2))
+    assert await states(node, jobs) == [("SUCCEEDED", 1), ("QUEUED", 0), ("SUCCEEDED", 1)]
+    assert committed == (sent if has_hook else [])
+    assert [claimed.suspect for claimed in await node.client.claim("q")] == [False]
+
+
+@pytest.mark.slow
+async def test_only_the_job_that_hangs_runs_again_after_a_timeout(node):
+    app, sent, sizes = new_app(), [], []
+    register(app, True, lambda jobs: sizes.append(len(jobs)) or [send_unless_it_hangs(job, sent) for job in jobs], max_size=3)
+    jobs = await enqueue(node, ["a", "hangs", "b"], retry=ONCE, timeout_s=1)
+    await node.work_off(app)
+    assert (sorted(sent), sizes) == (["a", "b"], [3, 1])
+    assert await states(node, jobs) == [("SUCCEEDED", 1), ("DEAD", 1), ("SUCCEEDED", 1)]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("form", ["full", "partial", "empty", "none"])
+async def test_only_a_full_list_counts_after_a_stop_that_the_handler_has_seen(node, form, count):
+    app, calls = new_app(grace_s=0), []
+
+    def handler(jobs):
+        calls.append(jobs.sort(key=lambda job: job.payload))
+        while not jobs[0].should_stop:
+            threading.Event().wait(0.005)
+        return {"full": [1, ConnectionError(), Fatal()][:count], "partial": [1, 2], "empty": [], "none": None}[form]
+
+    register(app, False, handler, max_size=count)
+    jobs = await enqueue(node, range(count), retry=ONCE)
+    async with working(app, node):
+        await until(lambda: calls)
+    assert await states(node, jobs) == ([("SUCCEEDED", 1), ("QUEUED", 0), ("DEAD", 1)] if form == "full" else [("QUEUED", 0)] * 3)[:count]
+
+
+async def test_batches_that_take_all_the_slots_together_do_not_wait(node):
+    app, sizes = new_app(slots=6), []
+    tasks = [register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=100, name=name) for name in "abc"]
+    await node.client.jobs.create_many([tasks[number % 3].new(number) for number in range(30)])
+    async with working(app, node), asyncio.timeout(WAIT_S / 2):
+        await until(lambda: reported(app) > 30 - 6)
+    assert max(sizes) > 1
+
+
+async def test_a_batch_does_not_wait_for_slots_that_are_reserved_for_another_queue(node):
+    app, sizes = new_app(slots=6), []
+    register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=100)
+    app.task("other", reserved_slots=2)(lambda job: None)
+    await enqueue(node, range(8))
+    async with asyncio.timeout(WAIT_S / 2):
+        await work_until_reported(app, node, 8)
+    assert sizes == [4, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["queue", "tenant", "pause"])
+async def test_a_batch_does_not_wait_while_a_limit_holds_its_queue_back(node, limit):
     app, sizes = new_app(), []
     register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=10)
-    await enqueue(node, [1, 2])
-    for _ in range(2):
-        (claimed,) = await node.client.claim("q")
-        await node.client.release(claimed.lease_token, delay_s=1)
-    await node.advance(s=1)
-    await work_until_reported(app, node, 2)
-    assert sizes == [1, 1]
+    if limit == "queue":
+        await node.client.queues.put("q", max_concurrency=3)
+    elif limit == "tenant":
+        await node.client.tenants.put("default", max_concurrency=3)
+    await enqueue(node, range(3))
+    await node.client.claim("q")  # Another worker has a part of the limit.
+    async with working(app, node), asyncio.timeout(WAIT_S / 2):
+        if limit == "pause":
+            await until(lambda: app.statistics().running == 2)
+            await node.client.queues.pause("q")
+        await until(lambda: reported(app) == 2)
+    assert sizes == [2]
+
+
+async def test_a_heartbeat_does_not_call_a_queue_full_below_its_limit(node):
+    await node.client.queues.put("q", max_concurrency=2, rate_per_s=1)
+    await enqueue(node, range(3))
+    (claimed,) = await node.client.claim("q")
+    assert not (await node.client.heartbeat(claimed.lease_token)).queue_full
 
 
 @KINDS
@@ -290,20 +430,90 @@ async def test_payloads_are_decoded_and_converted_and_a_wrong_one_dies_alone(nod
 
 
 @KINDS
-async def test_hooks_run_once_for_each_call_and_see_only_shared_labels(node, is_async):
+async def test_hooks_run_once_for_each_call_and_see_the_shared_labels(node, is_async):
     app, seen = new_app(), []
 
     @app.around
     def connect(job):
         job.state.db = "connection"
-        seen.append(dict(job.labels))
+        seen.append((job.labels["region"], job.labels.get("plan"), job.job_id[:6], job.attempt))
         yield
 
     register(app, is_async, lambda jobs: [job.state.db for job in [current_job(), *jobs]][1:], max_size=2)
     for customer in "ab":
         await node.client.jobs.create("q", labels={"customer": customer, "region": "eu"})
     assert [end.result for end in await node.work_off(app)] == ["connection"] * 2
-    assert seen == [{"region": "eu"}]
+    assert seen == [("eu", None, "batch_", 1)]
+
+
+FACTS = {
+    "label": lambda job: job.labels.get("tenant", "public"),
+    "all labels": lambda job: dict(job.labels).get("tenant", "public"),
+    "key": lambda job: job.idempotency_key,
+}
+
+
+async def create_for_two_tenants(node):
+    return [await node.client.jobs.create("q", labels=labels) for labels in ({"tenant": "a"}, {})]
+
+
+@pytest.mark.parametrize("fact", FACTS)
+@pytest.mark.parametrize("asker", ["hook", "handler", "item"])
+async def test_jobs_run_alone_if_code_asks_for_a_value_on_which_they_differ(node, fact, asker):
+    app = new_app()
+
+    @app.around
+    def choose(job):
+        job.state.value = FACTS[fact](job) if asker == "hook" else None
+        yield
+
+    async def ask():
+        return FACTS[fact](current_job())
+
+    @app.batch("q", max_size=2)
+    async def handler(jobs):
+        return [ask() if asker == "item" else job.state.value or await ask() for job in jobs]
+
+    await create_for_two_tenants(node)
+    ends = await node.work_off(app)
+    assert [(end.status, end.result) for end in ends] == [("SUCCEEDED", FACTS[fact](end.job)) for end in ends]
+    assert len({end.result for end in ends}) == 2
+
+
+@KINDS
+@pytest.mark.parametrize(("after", "status"), [(FACTS["label"], "DEAD"), (lambda job: 1 / 0, "RETRYING")], ids=["label", "commit"])
+async def test_a_hook_that_fails_after_the_handler_has_returned_does_not_run_the_jobs_again(node, is_async, after, status):
+    app, sizes = new_app(), []
+
+    @app.around
+    def finish(job):
+        yield
+        after(job)
+
+    register(app, is_async, lambda jobs: sizes.append(len(jobs)), max_size=2)
+    await create_for_two_tenants(node)
+    assert [end.status for end in await node.work_off(app)] == [status] * 2
+    assert sizes == [2]
+
+
+@KINDS
+@pytest.mark.parametrize("count", [1, 2, "eager"])
+async def test_hooks_do_not_see_an_exception_that_the_handler_lists(node, is_async, count):
+    app, commits = new_app(), []
+
+    @app.around
+    def transaction(job):
+        yield
+        commits.append(1)
+
+    task = register(app, is_async, lambda jobs: [Fatal("no")] * len(jobs), max_size=2)
+    if count == "eager":
+        with app.running_eagerly(), pytest.raises(Fatal):
+            await task.create(1)
+    else:
+        await enqueue(node, range(count))
+        assert [end.status for end in await node.work_off(app)] == ["DEAD"] * count
+    assert commits == [1]
 
 
 async def test_a_hook_that_suppresses_an_error_does_not_skip_the_other_jobs(node):
@@ -344,7 +554,7 @@ async def test_a_batch_handler_runs_without_a_node(is_async):
 
 @pytest.mark.parametrize(
     "returned",
-    [[], [None] * 3, {"job": KeyError()}, iter([1, 2]), KeyError(), [Fatal, None], Fatal],
+    [[None] * 3, {"job": 1}, iter([1, 2]), map(int, "12"), {KeyError()}, KeyError(), [Fatal, Fatal], Fatal],
     ids=lambda value: type(value).__name__,
 )
 async def test_outcomes_that_cannot_be_matched_with_jobs_are_neither_a_success_nor_repeated(returned):
@@ -354,16 +564,37 @@ async def test_outcomes_that_cannot_be_matched_with_jobs_are_neither_a_success_n
 
 
 @pytest.mark.parametrize("ignores", [False, True])
-@pytest.mark.parametrize("kind", ["asyncio", "threads", "one"])
-async def test_futures_are_not_taken_for_successes(kind, ignores):
-    future = asyncio.get_running_loop().create_future() if kind == "asyncio" else concurrent.futures.Future()
+@pytest.mark.parametrize("kind", ["list", "one"])
+async def test_futures_of_threads_are_not_taken_for_successes(kind, ignores):
+    future = concurrent.futures.Future()
     returned = future if kind == "one" else [future, future]
     ends = await perform_batch(register(new_app(), True, lambda jobs: returned, max_size=2, ignore_result=ignores), [1, 2])
     assert [end.outcome for end in ends] == ["fatal_failure"] * 2
-    assert all("a future" in end.error["message"] for end in ends)
+    assert all("future" in end.error["message"].lower() for end in ends)
 
 
-@pytest.mark.parametrize(("returned", "ignores"), [("INSERT 0 2", False), (2, False), ([1, 2], True)])
+@pytest.mark.parametrize("ignores", [False, True])
+async def test_a_list_may_mix_awaitables_with_outcomes(ignores):
+    async def fail():
+        raise Fatal("no")
+
+    def handler(jobs):
+        shared = asyncio.sleep(0, 1)
+        return [shared, asyncio.ensure_future(fail()), 3, shared]
+
+    ends = await perform_batch(register(new_app(), True, handler, max_size=4, ignore_result=ignores), range(4))
+    assert [end.outcome for end in ends] == ["succeeded", "fatal_failure", "succeeded", "succeeded"]
+    assert [end.result for end in ends] == ([None] * 4 if ignores else [1, None, 3, 1])
+
+
+async def test_a_cursor_is_a_success():
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE numbers (number)")
+        task = register(new_app(), True, lambda jobs: db.executemany("INSERT INTO numbers VALUES (?)", [[1], [2]]), max_size=2)
+        assert [end.outcome for end in await perform_batch(task, [1, 2])] == ["succeeded"] * 2
+
+
+@pytest.mark.parametrize(("returned", "ignores"), [("INSERT 0 2", False), (2, False), ([], False), ({1, 2, 3}, False), ([1, 2], True)])
 async def test_other_values_and_ignored_results_are_a_success_without_a_result(returned, ignores):
     ends = await perform_batch(register(new_app(), True, lambda jobs: returned, max_size=2, ignore_result=ignores), [1, 2])
     assert [(end.outcome, end.result) for end in ends] == [("succeeded", None)] * 2
@@ -407,11 +638,9 @@ def test_handlers_that_could_not_work_are_rejected_at_once():
     App(processes=True).batch("q", max_size=2, processes=False)(takes_many)
 
 
-async def test_a_worker_does_not_start_if_a_batch_cannot_fill_or_a_hook_replaces_payloads():
-    app = App(slots=10)
-    register(app, True, lambda jobs: None, max_size=11)
-    with pytest.raises(ValueError, match="give the app 22 slots"):
-        await app.serve()
+async def test_a_worker_does_not_start_if_a_hook_replaces_payloads():
+    app = App()
+    register(app, True, lambda jobs: None, max_size=2)
 
     @app.around(replaces_payload=True)
     def convert(job):

@@ -24,6 +24,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.enums import OutcomeName, PriorityName
 from wheelsched.model.commands import Create, CreateWithKey, Reply
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.rows import ClaimedJob, JobSpec
 from wheelsched.model.states import Status
@@ -147,10 +148,11 @@ def created_jobs(drafts: Sequence[ValidatedJobCreate | WheelschedError], replies
     return jobs
 
 
-def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:
+def claimed_json(jobs: Sequence[ClaimedJob], format_version: int = NEWEST_FORMAT) -> bytes:
     """Return the response body for a claim."""
+    json_of = partial(responses.claimed_job_json, format_version=format_version)
     if BATCHES is None:
-        return b'{"jobs":[' + b",".join(map(responses.claimed_job_json, jobs)) + b"]}"
+        return b'{"jobs":[' + b",".join(map(json_of, jobs)) + b"]}"
     last: JobSpec | None = None
     fragments = (b"", b"")
 
@@ -158,10 +160,10 @@ def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:
         # The compiled code asks again for each new object. Jobs from another node each have their own copy of the same options.
         nonlocal last, fragments
         if last is None or spec != last or (spec.labels and [*spec.labels] != [*last.labels]):
-            last, fragments = spec, responses.claim_fragments(spec)
+            last, fragments = spec, responses.claim_fragments(spec, format_version)
         return fragments
 
-    body: bytes = BATCHES.claimed_json(jobs, fragments_of, responses.claimed_job_json)
+    body: bytes = BATCHES.claimed_json(jobs, fragments_of, json_of)
     return body
 
 

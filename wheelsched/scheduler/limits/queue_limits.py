@@ -139,6 +139,11 @@ class StartLimits(ABC):
                 self.no_capacity_at_ms = self._clock.wall_ms()
         return capacity if self.rate is None else max(min(capacity, self.rate.available(self.reserved)), 0)
 
+    def is_full(self, *, has_ready_jobs: bool) -> bool:
+        """Return whether a pause or `max_concurrency` keeps further jobs from starting. Without ready jobs, a node asks for no share."""
+        limit = min(self.max_concurrency, self.allowance) if has_ready_jobs else self.max_concurrency
+        return self.paused or 0 <= limit <= self.running
+
     def awaited_share(self) -> Literal["max_concurrency", "rate_per_s"] | None:
         """Return the limit of which this node needs a share before it can start a job that is in demand, or None."""
         if self.sharing is None or not self.sharing.is_waiting(self):

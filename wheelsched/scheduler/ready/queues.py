@@ -344,6 +344,10 @@ class QueueState:
         capacity = self.limits.capacity()
         return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.capacity())
 
+    def is_full(self) -> bool:
+        """Return whether a pause, or the queue's or its tenant's `max_concurrency`, keeps further jobs from starting."""
+        return any(limits.is_full(has_ready_jobs=any(self.queued)) for limits in (self.limits, self.tenant_cap) if limits is not None)
+
     def ask_for_share(self) -> None:
         """Ask for a share of the cluster-wide limits although no worker is waiting, because busy workers owe this node's keys a turn."""
         if self.limits.sharing is not None and self.ready_count > self.limits.capacity():

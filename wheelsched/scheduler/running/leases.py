@@ -376,6 +376,7 @@ class HeartbeatReply:
     detail: str
     lease_expires_at_ms: int = 0
     cancel_requested: bool = False
+    is_queue_full: bool = False
 
     def check_known(self) -> None:
         """Raise `Unavailable` or `OutcomeUnknown` if the state of the lease is unknown."""

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, Literal, NoReturn
 
 import msgspec
@@ -23,6 +24,7 @@ from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.execution.pool_process import _event_loop
 from wheelsched.worker.outcomes import succeeded
+from wheelsched.worker.tasks.batch_task import BatchTask, only_result
 from wheelsched.worker.tasks.task import Kind, Task
 
 # How many finished jobs `wait` can find by their id.
@@ -119,13 +121,18 @@ class _EagerClient:
         return done
 
     async def _run(self, task: Task[Any], job: Job[Any]) -> Any:
+        if isinstance(task, BatchTask):  # As in a worker, the hooks do not see an exception that the handler has listed.
+            return only_result(await self._call(task.kind, partial(task._outcomes_of, [job]), job) or [None])
+        return await self._call(task.kind, task, job)
+
+    async def _call(self, kind: Kind, handler: Callable[[Job[Any]], Any], job: Job[Any]) -> Any:
         hooks = self._eager.hooks
-        if task.kind is Kind.COROUTINE:
-            return _run_to_completion(lambda: hooks.call(task, job)) if self._is_blocking else await hooks.call(task, job)
+        if kind is Kind.COROUTINE:
+            return _run_to_completion(lambda: hooks.call(handler, job)) if self._is_blocking else await hooks.call(handler, job)
         if self._is_blocking:
-            return contextvars.copy_context().run(hooks.call_blocking, task, job, _event_loop)
+            return contextvars.copy_context().run(hooks.call_blocking, handler, job, _event_loop)
         loop = asyncio.get_running_loop()
-        return await asyncio.to_thread(hooks.call_blocking, task, job, lambda: loop)
+        return await asyncio.to_thread(hooks.call_blocking, handler, job, lambda: loop)
 
     async def wait(self, job: client.Job | str, **_: Any) -> client.Job:
         if (found := self._eager.finished.get(job) if isinstance(job, str) else job) is None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
 from wheelsched.core.errors import InvalidRequest, WheelschedError
-from wheelsched.worker.tasks.batch_task import BatchTask
-from wheelsched.worker.tasks.router import members_of
 from wheelsched.worker.tasks.task import Task
 
 # The server accepts this many queues in one claim.
@@ -85,19 +84,13 @@ def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[Lane]:
     return [*lanes, Lane("shared", tuple(task.queue for task in tasks), shared)]
 
 
-def room_of(lanes: Iterable[Lane], queue: str) -> int:
-    """Return how many of a queue's jobs the lanes can hold at once."""
-    return sum(lane.slots for lane in lanes if queue in lane.queues)
-
-
-def check_batches_fit(tasks: Iterable[Task[Any]], lanes: Sequence[Lane]) -> None:
-    """Raise ValueError if a batch could never reach its size."""
-    for task in members_of(tasks):
-        if isinstance(task, BatchTask) and (size := task.limits.max_size) > (room := room_of(lanes, task.queue)):
-            raise ValueError(
-                f"task {task._title!r}: max_size is {size}, but each job takes a slot and its queue can use only {room}; "
-                f"give the app {2 * size} slots, so that one batch gathers while another runs, or lower max_size"
-            )
+def are_slots_taken(lanes: Iterable[Lane], queue: str, count: int, lane_of_each: Iterable[Lane]) -> bool:
+    """Return whether `count` attempts, in these lanes, have all the slots that a queue can use."""
+    usable = [lane for lane in lanes if queue in lane.queues]
+    if count < sum(lane.slots for lane in usable):
+        return False
+    taken = Counter(map(id, lane_of_each))
+    return all(taken[id(lane)] >= lane.slots for lane in usable)
 
 
 class Claimer:

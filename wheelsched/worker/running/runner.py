@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections import Counter
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -35,7 +35,7 @@ from wheelsched.worker.host.gc_threshold import raised_gc_threshold
 from wheelsched.worker.running import attempts
 from wheelsched.worker.running.capacity import Capacity
 from wheelsched.worker.running.claims import ClaimLoops
-from wheelsched.worker.running.lanes import check_batches_fit, claimers_of, lanes_of, room_of
+from wheelsched.worker.running.lanes import are_slots_taken, claimers_of, lanes_of
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.stop_state import RESPONSE_WAIT_S, StopState
 from wheelsched.worker.running.throttle import Throttle
@@ -99,7 +99,6 @@ class Runner:
         self._dead_jobs = DeadJobs(self._client, tasks, on_dead, hooks)
         tasks = {**tasks, **self._dead_jobs.tasks}
         self._lanes = lanes = lanes_of(tasks.values(), settings.slots)
-        check_batches_fit(tasks.values(), lanes)
         self._capacity = Capacity(throttle, lanes, self._on_capacity_changed)
         self._batches: Batches | None = None
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
@@ -158,10 +157,10 @@ class Runner:
     def _on_capacity_changed(self) -> None:
         self._attempts.reports_pending_max = max(attempts.REPORTS_PENDING_MAX, self._capacity.slots)
         if self._batches is not None:
-            self._batches.on_room_changed()
+            self._batches.check_slots()
 
-    def _room_of(self, queue: str) -> int:
-        return 0 if self._stop.stopping.done() else room_of(self._lanes, queue)
+    def _are_slots_taken(self, queue: str, count: int, tokens: Iterable[str]) -> bool:
+        return self._stop.stopping.done() or are_slots_taken(self._lanes, queue, count, self._attempts.lanes_of(tokens))
 
     def kill_children(self) -> None:
         """Kill the pool processes and the programs of running handlers, because the worker is about to exit."""
@@ -191,7 +190,9 @@ class Runner:
         try:
             hooks = with_flask_context(self._hooks)  # A start hook may have pushed that context.
             self._starters |= {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks)}
-            self._starters[Kind.BATCH] = self._batches = Batches(self._starters, self._room_of, self._attempts.check_leases)
+            self._starters[Kind.BATCH] = self._batches = Batches(
+                self._starters, self._are_slots_taken, self._attempts.check_leases, has_hooks=bool(hooks.around)
+            )
             self._capacity.update()
             self.leftovers.begin()
             with (

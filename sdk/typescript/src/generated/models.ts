@@ -517,6 +517,8 @@ export interface ClaimedJobInfo {
   checkpoint?: unknown;
   /** True if the job was delivered before, and otherwise absent. */
   redelivered?: boolean;
+  /** With `redelivered`, since format 9: whether the job may have hung or crashed a worker. */
+  suspect?: boolean;
   /** The attempts before the job's last redrive. It is absent if 0. */
   attemptBase?: number;
 }
@@ -1050,6 +1052,8 @@ export interface HeartbeatInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   leaseExpiresAt: string;
   cancelRequested: boolean;
+  /** True if a pause or a concurrency limit holds the job's queue back, and otherwise absent. */
+  queueFull?: boolean;
 }
 
 export interface HeartbeatResult {
@@ -1058,6 +1062,8 @@ export interface HeartbeatResult {
   /** An RFC 3339 timestamp with an offset or Z. */
   leaseExpiresAt?: string;
   cancelRequested?: boolean;
+  /** True if a pause or a concurrency limit holds the job's queue back, and otherwise absent. */
+  queueFull?: boolean;
 }
 
 export interface HeartbeatResults {
@@ -1845,6 +1851,8 @@ export interface ReleaseRequest {
   log?: ReadonlyArray<LogLine> | undefined;
   /** With `delayS`: why the worker cannot read the job. It lacks the codec or key, or cannot download the blob for now. */
   reason?: "payload-unavailable" | "undecodable" | undefined;
+  /** Make the job's next claim say `suspect`. This has no effect before format 9. */
+  suspect?: boolean | undefined;
 }
 
 /**

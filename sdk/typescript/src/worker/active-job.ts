@@ -1,6 +1,5 @@
 /** What a handler receives, and `byName`, which routes the jobs of one queue to several handlers. */
 
-import { sharedValue } from "../copies.js";
 import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { NAME_LABEL } from "../job-names.js";
@@ -12,9 +11,6 @@ import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
 import { Refusals } from "./refusals.js";
 import { withHarmlessStop } from "./rejections.js";
-
-/** The largest batch that each handler may gather. */
-export const batchSizes = sharedValue("batchSizes", () => new WeakMap<object, number>());
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown>
@@ -154,13 +150,11 @@ export function byName<Payload = AnyPayloads[string]>(
     );
   }
   const refusals = new Refusals();
-  const routing: Handler<Payload> = (job, signal) => {
+  return (job, signal) => {
     const handler = job.name === undefined ? unnamed : named.get(job.name);
     if (handler) return handler(job, signal);
     const wanted = job.name === undefined ? "for a job without a name" : `named ${JSON.stringify(job.name)}`;
     const message = `queue ${job.queue} has no handler ${wanted}; it has ${[...named.keys()].sort().join(", ")}`;
     throw refusals.refusal(job, message);
   };
-  batchSizes.set(routing, Math.max(0, ...[...named.values(), unnamed].map((handler) => (handler && batchSizes.get(handler)) ?? 0)));
-  return routing;
 }

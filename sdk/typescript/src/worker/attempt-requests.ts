@@ -3,7 +3,7 @@
 import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
-import { StaleLeaseError } from "../generated/errors.js";
+import { InvalidRequestError, StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults, ReleaseRequest } from "../generated/models.js";
 import { performance, sleep } from "../real-time.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
@@ -12,7 +12,7 @@ import { StoppedError } from "./outcomes.js";
 import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
 
 export type LogOwner = Pick<Attempt, "token" | "log">;
-export type Release = { delayS?: number | undefined; reason?: ReleaseRequest["reason"] };
+export type Release = { delayS?: number | undefined; reason?: ReleaseRequest["reason"]; suspect?: boolean };
 
 // Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 const LOGS_PER_REQUEST = 10;
@@ -52,9 +52,20 @@ export async function store(transport: Transport, attempt: Attempt, leaseS: numb
 }
 
 /** Returns a job to its queue without using up an attempt. */
-export async function release(transport: Transport, token: string, { delayS, reason }: Release, signal: AbortSignal): Promise<void> {
-  const body = delayS ? encode({ delayS, reason }) : undefined;
-  await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
+export async function release(
+  transport: Transport,
+  token: string,
+  { delayS, reason, suspect }: Release,
+  signal: AbortSignal,
+): Promise<void> {
+  const body = suspect ? encode({ suspect }) : delayS ? encode({ delayS, reason }) : undefined;
+  try {
+    await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
+  } catch (error) {
+    if (!suspect || !(error instanceof InvalidRequestError)) throw error;
+    // A node before 0.11.0 rejects that field. Its claims make every job that was released a suspect.
+    await release(transport, token, {}, signal);
+  }
 }
 
 /**

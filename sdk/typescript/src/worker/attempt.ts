@@ -49,6 +49,8 @@ export class Attempt {
   isAcknowledged = false;
   /** Why the worker itself has snoozed the job. */
   snoozeReason: ReleaseRequest["reason"];
+  /** Whether the job is released because it may have held up a batch, so that it runs alone the next time. */
+  isSuspect = false;
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
   /** Whether the handler may have seen the abort of a timeout or a shutdown before it returned. It has then not finished. */
@@ -108,7 +110,7 @@ export class Attempt {
       }
       if (job.payloadRef !== undefined) attachBlob(job, await download(job.payloadRef, this));
       ending = { type: "returned", result: await calls.call(handler, job, signal) };
-      this.knowsOfStop = this.mayHaveSeenStop;
+      this.knowsOfStop = !this.onStop && this.mayHaveSeenStop; // A batch's job gets a result only if it is finished.
       if (this.#lateSave) await this.#undoLateSave();
     } catch (error) {
       ending = { type: "threw", error };
