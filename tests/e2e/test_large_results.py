@@ -32,7 +32,8 @@ async function check(codec) {
   }
   const lost = await jobs.wait(await jobs.create("large", 0));
   assert.throws(() => lost.result, /was not stored/);
-  for await (const job of jobs.iterate({ queue: "large" })) if (job.resultSize) assert.throws(() => job.result, /jobs.get/);
+  for await (const job of jobs.iterate({ queue: "large" }))
+    if (job.resultSize) assert.throws(() => job.lastError ?? job.result, /jobs.get/);
   const flow = await jobs.create("flows", 200_000, { tasks: { first: { queue: "large" }, next: { queue: "after", after: ["first"] } } });
   assert.equal(await jobs.taskResult(await jobs.wait(flow), "next"), 200_000);
   const parent = await jobs.fanOut("parents", null, (block) => block.add("large", 200_000));

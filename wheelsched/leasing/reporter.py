@@ -11,6 +11,7 @@ from typing import Final, Protocol, TypeVar
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.report import OutcomeReport, Resend, judge_report, take_batch
 
 BATCH_MAX: Final = 100
@@ -84,9 +85,11 @@ class Reporter:
         self._retries = _ReportQueue(1, batch_max)
         # So have large results, whose uploads would delay a claim and the other reports in it.
         self._large = _ReportQueue(UPLOADS_IN_FLIGHT_MAX, 1)
+        self._large_tokens: set[str] = set()
         self._settled = asyncio.Event()
         self._settled.set()
         self.pending = 0
+        self.answered_at_ms = 0  # when the server last gave a final response
         self._now_s: Callable[[], float]  # The loop's clock is cached, because finding the loop costs a system call.
 
     def submit(self, completion: Completion) -> None:
@@ -94,8 +97,16 @@ class Reporter:
             self._settled.clear()
             self._now_s = asyncio.get_running_loop().time
         self.pending += 1
-        queue = self._large if completion.result is not None and _is_large(completion) else self._new
+        queue = self._new
+        if completion.result is not None and _is_large(completion):
+            queue = self._large
+            self._large_tokens.add(completion.token)
         queue.put(OutcomeReport(completion, self._now_s()))
+
+    @property
+    def upload_count(self) -> int:
+        """How many of the pending reports were submitted with a large result."""
+        return len(self._large_tokens)
 
     @property
     def has_unsent(self) -> bool:
@@ -156,11 +167,14 @@ class Reporter:
                 wait_s = self._backoff.wait_s(report.failures, self._rng, retry_after_s=response.retry_after_s)
                 asyncio.get_running_loop().call_later(wait_s, queue.put, report)
         if reported:
+            self.answered_at_ms = mono_ms()
             self._end(reported)
 
     def _end(self, reported: Reported) -> None:
         self.pending -= len(reported)
         assert self.pending >= 0
+        if self._large_tokens:
+            self._large_tokens.difference_update(completion.token for completion, _ in reported)
         if not self.pending:
             self._settled.set()
         self._owner.on_reported(reported)

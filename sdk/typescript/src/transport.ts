@@ -28,7 +28,7 @@ const TRY_MS_MIN = 50;
 // A token can be rotated several times during one call, such as a long poll.
 const TOKEN_RENEWALS_MAX = 10;
 // A node accepts 8 blob uploads at once, from all of its clients together.
-const UPLOADS_MAX = 4;
+export const UPLOADS_MAX = 4;
 const PLACE = /^[0-9a-f]{16}$/;
 // A place is used for this long. The tenant may get `max_due_per_minute` meanwhile, and its jobs must then spread over all groups.
 const PLACE_KEPT_MS = 60_000;

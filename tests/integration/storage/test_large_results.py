@@ -1,6 +1,7 @@
 """A result that is too large for its job's row is stored as a blob, which only that job's readers can get."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +14,7 @@ from tests.integration.storage.test_replicated_blobs import without_object_store
 from tests.support.sealed import CODEC
 from wheelsched.client import AsyncClient, Completion, LogLine, NewJob, ResultUnavailable
 from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, PayloadTooLarge, StaleLease, Unavailable
-from wheelsched.services.blobs.service import BlobService
+from wheelsched.services.blobs.service import RESULT_UPLOADS_MAX, BlobService
 from wheelsched.worker import App
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -59,6 +60,7 @@ async def test_results_come_back_whole_and_their_blobs_are_deleted_with_their_jo
                 done = await client.jobs.wait(job, timeout_s=120)
                 assert done.result == "x" * done.payload and done.last_error is None
         for listed in (await client.jobs.list(queue="q")).items:
+            assert listed.last_error is None
             with pytest.raises(ResultUnavailable, match=r"download it with client\.jobs\.get"):
                 _ = listed.result
         await node.advance(s=4 * DAY_S)
@@ -136,6 +138,74 @@ async def test_an_outage_of_the_store_is_temporary_until_the_attempt_is_about_to
         await node.advance(s=575)
         with pytest.raises(PayloadTooLarge, match="before the attempt's timeout"):
             await admin.complete(claimed.lease_token, result=LARGE)
+
+
+async def test_an_outage_is_also_temporary_during_the_overtime_of_a_worker_that_enforces_timeouts(node, admin, tmp_path):
+    await admin.jobs.create("q", timeout_s=30)
+    (claimed,) = await admin.claim("q", wait_s=60, lease_s=3_600, enforces_timeouts=True)
+    with out_of_reach(tmp_path / "blobs"):
+        await node.advance(s=60)
+        with pytest.raises(Unavailable):
+            await admin.complete(claimed.lease_token, result=LARGE)
+        await node.advance(s=15)
+        with pytest.raises(PayloadTooLarge):
+            await admin.complete(claimed.lease_token, result=LARGE)
+
+
+@pytest.fixture
+def uploads(monkeypatch):
+    """Hold each upload in the node, where it takes a place, until the test releases `permits`."""
+    uploads, put = SimpleNamespace(permits=asyncio.Semaphore(0), held=0), BlobService._put_object
+
+    async def put_with_permit(*arguments):
+        uploads.held += 1
+        await uploads.permits.acquire()
+        return await put(*arguments)
+
+    monkeypatch.setattr(BlobService, "_put_object", put_with_permit)
+    return uploads
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_results_wait_for_a_place_to_upload_and_leave_one_for_payloads(node, admin, uploads, monkeypatch):
+    claims, arrived, check = [await start(admin) for _ in range(12)], [], type(node.node).check_admission
+    monkeypatch.setattr(type(node.node), "check_admission", lambda *given, **options: arrived.append(check(*given, **options)))
+    reports = asyncio.gather(*(admin.complete(each.lease_token, result=LARGE) for each in claims), return_exceptions=True)
+    await until(lambda: len(arrived) >= len(claims))
+    assert uploads.held == RESULT_UPLOADS_MAX
+    payload = asyncio.create_task(admin.jobs.create("other", LARGE))
+    await until(lambda: uploads.held > RESULT_UPLOADS_MAX)
+    for _ in range(len(claims) + 1):
+        uploads.permits.release()
+    assert [report.status for report in await reports] == ["SUCCEEDED"] * len(claims) and await payload
+
+
+async def test_a_result_whose_body_has_stalled_may_be_sent_again(admin, monkeypatch):
+    async def stall(*_):
+        raise InvalidRequest("the body did not arrive within 30 s")
+
+    monkeypatch.setattr(BlobService, "_put_object", stall)
+    with pytest.raises(Unavailable, match="did not arrive"):
+        await admin.complete((await start(admin)).lease_token, result=LARGE)
+
+
+async def test_results_that_wait_for_their_upload_hold_back_claims(node, admin, uploads):
+    app = App(node.url, token=ADMIN, wait_s=0.1, slots=1)
+    app.task("q")(lambda job: LARGE)
+    jobs = await admin.jobs.create_many([NewJob("q")] * 10)
+    async with working(app):
+        await until(lambda: app.statistics().reporting >= 3)
+        await asyncio.sleep(0.5)
+        claimed = app.statistics().claimed
+        for _ in jobs:
+            uploads.permits.release()
+        assert [(await admin.jobs.wait(job, timeout_s=60)).result for job in jobs] == [LARGE] * 10
+    assert claimed == 3
 
 
 async def test_a_worker_resends_a_result_until_the_store_is_back_and_reports_other_jobs_meanwhile(node, admin, monkeypatch):

@@ -22,9 +22,10 @@ from wheelsched.model.commands import SucceedWithBlob
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
+from wheelsched.scheduler.running.leases import time_limit_ms
 from wheelsched.services.jobs.lease_access import stale_lease
 
-# A failed upload is final this long before the attempt's timeout, or in its last quarter if that is shorter. The worker then has time to
+# A failed upload is final this long before the attempt's end, or in its last quarter if that is shorter. The worker then has time to
 # report the success without its result, so that finished work does not run again.
 _LAST_TRY_MS: Final = 30_000
 
@@ -55,13 +56,17 @@ async def _succeed(node: Node, tenant: str, token: attempts.Token, body: AsyncIt
 
 async def _store(node: Node, job: JobState, result: AsyncIterator[bytes]) -> tuple[str, int]:
     """Store a result as a blob, and return its reference and size. No quota applies, because the work has been done."""
+    limit_ms = time_limit_ms(job)
+    last_try_ms = job.started_at_ms + limit_ms - min(_LAST_TRY_MS, limit_ms // 4)
+    # The wait counts towards the time that the body has to arrive.
+    wait_s = min((last_try_ms - node.clock.wall_ms()) / 1000, node.settings.http.arrive_s / 3)
     try:
         node.check_admission()
-        return await node.blobs.put(job.tenant, result)
-    except Unavailable as error:
-        left_ms = job.started_at_ms + job.timeout_ms - node.clock.wall_ms()
-        if left_ms > min(_LAST_TRY_MS, job.timeout_ms // 4):
-            raise
+        async with node.blobs.turn_for_result(job.tenant, wait_s):
+            return await node.blobs.put(job.tenant, result)
+    except (Unavailable, InvalidRequest) as error:  # The second means that the body has stalled, which need not happen again.
+        if node.clock.wall_ms() < last_try_ms:
+            raise Unavailable(error.detail, retry_after_s=error.retry_after_s or 1) from None
         raise PayloadTooLarge(f"the result needs a blob, which could not be stored before the attempt's timeout: {error.detail}") from None
 
 

@@ -71,7 +71,7 @@ class Lease(msgspec.Struct, gc=False):
         return min(self.deadline_ms, self.timeout_at_ms)
 
 
-def _time_limit_ms(state: JobState) -> int:
+def time_limit_ms(state: JobState) -> int:
     """Return how long an attempt may last. If its worker enforces the timeout, this is only a backstop."""
     return state.timeout_ms + overtime_ms(state.timeout_ms) if state.worker_enforces_timeout else state.timeout_ms
 
@@ -141,7 +141,7 @@ class LeaseTracker:
         if known is not None and known.fencing == state.fencing:
             known.cancel_requested = state.status == Status.CANCEL_REQUESTED
             known.lease_ms = state.lease_ms
-            longer_ms, known.state = _time_limit_ms(state) - _time_limit_ms(known.state), state
+            longer_ms, known.state = time_limit_ms(state) - time_limit_ms(known.state), state
             known.timeout_at_ms += longer_ms
             if longer_ms < 0 and not known.ending:
                 self._push(known)
@@ -157,7 +157,7 @@ class LeaseTracker:
             state.lease_ms,
             state.lease_ms,
             now_ms + state.lease_ms + self._call_lease_ms * (state.callback and is_claim),
-            now_ms + max(_time_limit_ms(state) + self._call_timeout_ms * state.callback - started_ago_ms, 0),
+            now_ms + max(time_limit_ms(state) + self._call_timeout_ms * state.callback - started_ago_ms, 0),
             state.status == Status.CANCEL_REQUESTED,
             state,
             schedule=schedule,
@@ -181,7 +181,7 @@ class LeaseTracker:
             if state.lease_ms != lease_ms or state.timeout_ms != timeout_ms or state.callback is not is_callback or state.worker != worker:
                 lease_ms, timeout_ms, is_callback, worker = state.lease_ms, state.timeout_ms, state.callback, state.worker
                 deadline_ms = now_ms + lease_ms + self._call_lease_ms * is_callback
-                timeout_at_ms = now_ms + _time_limit_ms(state) + self._call_timeout_ms * is_callback
+                timeout_at_ms = now_ms + time_limit_ms(state) + self._call_timeout_ms * is_callback
                 check_at_ms = min(deadline_ms, timeout_at_ms)
             job_id, fencing = state.job_id, state.fencing
             leases[job_id] = Lease(

@@ -7,9 +7,10 @@ import hashlib
 import io
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -41,6 +42,8 @@ from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
 # Concurrent uploads. The same number is reserved for tenants with no upload in progress, so another's slow uploads cannot block them.
 UPLOADS_MAX: Final = 8
+# How many of those a tenant's results may take in turn. They wait for a place, so payloads, which do not, would otherwise never get one.
+RESULT_UPLOADS_MAX: Final = 6
 # The combined rate of all uploads to a node. It is limited because the event loop that receives them also fires jobs.
 UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
 # This is shorter than the timeout of a forwarded request.
@@ -106,6 +109,7 @@ class BlobService:
         if self._folder is not None and _has_leftovers(self._folder / BLOBS_NAME, url):
             self._leftovers = LeftoverBlobs(self._folder / BLOBS_NAME, self.objects, self.replicated, is_held)
         self._uploading: list[str] = []  # the tenant of each upload in progress
+        self._result_turns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._bandwidth = BandwidthLimit(UPLOAD_BYTES_PER_S)
         self._sweep_at_ms = 0
         self._sweep_lock = asyncio.Lock()
@@ -118,6 +122,16 @@ class BlobService:
         return [self.objects] if self.is_local and self.objects is not None else leftovers
 
     # Upload and download.
+
+    @asynccontextmanager
+    async def turn_for_result(self, tenant: str, wait_s: float) -> AsyncIterator[None]:
+        """Enter once the tenant's earlier results have made room, or after `wait_s`. A rejected upload would be sent again in full."""
+        turns = self._result_turns.setdefault(tenant, asyncio.Semaphore(RESULT_UPLOADS_MAX))
+        async with AsyncExitStack() as held:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await held.enter_async_context(turns)
+            yield
 
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
         """Store a blob and return (reference, size). With `by_content`, the reference ends in a content digest instead of random bytes."""

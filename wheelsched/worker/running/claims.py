@@ -16,6 +16,7 @@ from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.leasing.clock import mono_ms
+from wheelsched.leasing.reporter import UPLOADS_IN_FLIGHT_MAX
 from wheelsched.worker.host.stalls import StallWatch
 from wheelsched.worker.running.attempts import Attempts
 from wheelsched.worker.running.capacity import Capacity
@@ -153,7 +154,8 @@ class ClaimLoops:
             await self._attempts.release(claimed)
 
     def _is_server_behind(self) -> bool:
-        return self._reporter.pending >= self._attempts.reports_pending_max
+        # A large result that waits for its upload takes memory, and the time that its attempt has left.
+        return self._reporter.pending >= self._attempts.reports_pending_max or self._reporter.upload_count > UPLOADS_IN_FLIGHT_MAX
 
     async def _wait_slots(self, lane: Lane) -> bool:
         """Wait until the lane may claim. Return False if the worker is stopping."""

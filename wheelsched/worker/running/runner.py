@@ -306,15 +306,22 @@ class Runner:
                     await self._client.heartbeat_many(Heartbeat(token, lease_s=lease_s) for token in self.unreleased)
 
     async def _wait_reported(self, *, since_ms: int) -> None:
-        """Wait for the outcomes until a lease after `since_ms`, so that the time spent on releases counts too."""
-        left_s = max(self._settings.lease_s, STOP_S) - (mono_ms() - since_ms) / 1000
-        try:
+        """Wait for the outcomes until a lease has passed without the server accepting any.
+
+        The first lease counts from `since_ms`, so that the time spent on releases counts too.
+        """
+        reporter = self._attempts.reporter
+        while True:
+            left_s = max(self._settings.lease_s, STOP_S) - (mono_ms() - since_ms) / 1000
             # A server that takes heartbeats and no reports would keep the leases, and so this, alive for ever.
-            async with asyncio.timeout(max(left_s, RESPONSE_WAIT_S)):
-                await self._attempts.reporter.wait_settled()
-        except TimeoutError:
-            self._counts["unreported"] += self._attempts.reporter.pending
-            log.error("outcomes_unreported", reports=self._attempts.reporter.pending)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(left_s, RESPONSE_WAIT_S)):
+                    return await reporter.wait_settled()
+            if reporter.answered_at_ms <= since_ms:
+                break
+            since_ms = reporter.answered_at_ms
+        self._counts["unreported"] += reporter.pending
+        log.error("outcomes_unreported", reports=reporter.pending)
 
     async def _wait_idle(self, bound_s: float) -> bool:
         try:

@@ -10,7 +10,7 @@ import { backoffMs } from "../backoff.js";
 import { WheelschedError } from "../error.js";
 import type { CompletionResult, CompletionResults } from "../generated/models.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "../real-time.js";
-import { bodyOf, segment, type Transport } from "../transport.js";
+import { bodyOf, segment, type Transport, UPLOADS_MAX } from "../transport.js";
 import { type Outcome, reduced } from "./outcomes.js";
 import { isTemporary } from "./retries.js";
 
@@ -20,7 +20,7 @@ const BATCH_LENGTH_MAX = 300_000;
 // How long an outcome waits for a claim to carry it, or for others to share its request.
 const LINGER_MS = 5;
 const BACKOFF = { initialS: 0.05, capS: 2 };
-// Undelivered outcomes hold up claims, so they are not repeated for ever.
+// Undelivered outcomes hold up claims, so they are not repeated for ever. A large result is, for as long as its lease holds.
 const GIVE_UP_MS = 300_000;
 
 export interface Report {
@@ -38,6 +38,8 @@ export class Reporter {
   // Retries never go with a claim: those for a group without a leader are slow, and would delay the jobs of all other groups.
   readonly #retries: Report[] = [];
   readonly #unfinished = new Set<Report>();
+  /** The lease tokens of the unfinished reports that have a large result and still hold their lease. */
+  readonly #uploads = new Set<string>();
   #timer: NodeJS.Timeout | undefined;
 
   constructor(transport: Transport) {
@@ -50,9 +52,19 @@ export class Reporter {
     return this.#unfinished.size;
   }
 
+  /** Whether a large result waits for its turn to upload. It takes memory, and the time that its attempt has left. */
+  get hasWaitingUpload(): boolean {
+    return this.#uploads.size > UPLOADS_MAX;
+  }
+
+  onLeaseLost(token: string): void {
+    this.#uploads.delete(token);
+  }
+
   submit(outcome: Outcome, onDone: Report["onDone"]): void {
     const report = { outcome, submittedAtMs: performance.now(), tries: 0, isReduced: false, onDone };
     this.#unfinished.add(report);
+    if (outcome.largeResult !== undefined) this.#uploads.add(outcome.token);
     this.#enqueue(this.#fresh, report);
   }
 
@@ -137,7 +149,10 @@ export class Reporter {
       report.outcome = reduced(report.outcome, result.message);
       report.isReduced = true;
       this.#enqueue(this.#retries, report);
-    } else if (performance.now() - report.submittedAtMs > GIVE_UP_MS || !isTemporary(result)) {
+    } else if (
+      !isTemporary(result) ||
+      (performance.now() - report.submittedAtMs > GIVE_UP_MS && !this.#uploads.has(report.outcome.token))
+    ) {
       this.#finish(report, result);
     } else {
       setTimeout(() => this.#enqueue(this.#retries, report), backoffMs(BACKOFF, ++report.tries, result.retryAfterS)).unref();
@@ -145,6 +160,7 @@ export class Reporter {
   }
 
   #finish(report: Report, result: CompletionResult | WheelschedError): void {
+    this.#uploads.delete(report.outcome.token);
     if (this.#unfinished.delete(report)) report.onDone(report.outcome, result);
   }
 }
