@@ -22,7 +22,7 @@ from wheelsched.client.access import Access
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, EnqueueDeadline, is_outage
 from wheelsched.client.transport import Answer, Repeat, is_repeatable
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_MAX
 from wheelsched.core.masking import hides_frames
 
@@ -78,6 +78,12 @@ class _LimitedTransport(BlockingTransport):
                     if path == "/v1/blobs":  # An upload gets longer, so a small request first finds a node that responds.
                         await super().call("GET", "/v1/session", until_s=until_s, first_try_s=_FIRST_TRY_S, retries=retries)
                 return await super().call(method, path, **options)
+            except Unauthenticated:  # During a rotation, the new token may reach its file after the old one has been revoked.
+                pause_s = self.wait_s(_RETRIES)
+                if not outlasts_outage or time.monotonic() + pause_s >= until_s:
+                    raise
+                await self.pause(pause_s)
+                continue
             except TEMPORARY as error:  # A quota is not waited for, because only running tasks may be able to free it.
                 if not is_repeatable(error, repeat):
                     raise

@@ -30,7 +30,7 @@ from wheelsched.celery.revocation import StoredRevocations
 from wheelsched.celery.routing import channel_of
 from wheelsched.client import Client, transport
 from wheelsched.client.blocking_transport import BlockingTransport
-from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
+from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unauthenticated
 from wheelsched.core.limits import TIMEOUT_S_MAX
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("celery-transport")]
@@ -260,6 +260,17 @@ def test_inside_a_task_only_the_deadline_or_a_quota_ends_the_retries(app, client
     creates.before = raising(QuotaExceeded("full", quota="max_pending"))
     with pytest.raises(OperationalError, match="full"):
         app.send_task("t")
+
+
+def test_only_a_task_waits_for_a_token_that_is_being_rotated(app, client, creates, monkeypatch):
+    creates.before = raising(Unauthenticated("revoked"), lambda _: len(creates.sent) < 20)
+    with pytest.raises(Exception, match="revoked"):
+        app.send_task("t")
+    monkeypatch.setattr("wheelsched.celery.broker.is_in_task", lambda: True)
+    assert only_job(client, app.send_task("t")).status == "QUEUED"
+    creates.before = raising(Unauthenticated("revoked"))
+    with pytest.raises(Exception, match="revoked"), app.producer_or_acquire() as producer:
+        producer.publish("x", routing_key="q", timeout=0.01)
 
 
 @pytest.mark.parametrize(
