@@ -27,8 +27,9 @@ from msgspec import Raw
 from wheelsched.client import ClaimedJob, Job, JobOptions
 from wheelsched.client.encoding import decode, decode_json, encode_json, encode_plain_object, format_instant
 from wheelsched.core.json_depth import is_deeper
-from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, DEPTH_MAX, ERROR_BYTES_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX
+from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, DEPTH_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX
 from wheelsched.core.schemas.enums import PriorityName
+from wheelsched.leasing.error_text import fit_error
 
 # A longer delay than the node accepts is served in stages of this length.
 STAGE_S: Final = DELAY_S_MAX - 86_400
@@ -244,9 +245,8 @@ def _message(parsed: _Payload, rest: _Rest, channel: Any) -> Message:
 
 
 def describe_failure(kind: str, message: str, traceback: str = "") -> dict[str, str]:
-    """Return a job's error, within the node's limit of 4 KiB. The end of a long traceback is kept, because the cause is there."""
-    error = {"type": kind[:200], "message": message[:500]}
-    traceback = traceback[-ERROR_BYTES_MAX:]
-    while traceback and len(encode_json(error | {"traceback": traceback})) > ERROR_BYTES_MAX:
-        traceback = traceback[len(traceback) // 8 + 1 :]
-    return error | {"traceback": traceback} if traceback else error
+    """Return a job's error, within the node's limit of 4 KiB."""
+    error = fit_error(kind, message, traceback)
+    if not traceback:
+        del error["traceback"]
+    return error

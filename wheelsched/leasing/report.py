@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from wheelsched.client import CodecError, Completion
 from wheelsched.client.lost_results import RESULT_REFUSED
 from wheelsched.core.errors import CredentialInPayload, InvalidRequest, MethodNotAllowed, PayloadTooLarge, WheelschedError
+from wheelsched.leasing.error_text import shortened
 from wheelsched.leasing.lease import is_lost
 
-_REASON_LENGTH_MAX: Final = 1_000
 # The request itself is at fault. A proxy's own 400, 404 or 405 is none of these.
 _FINAL_ERRORS: Final = (InvalidRequest, PayloadTooLarge, CredentialInPayload, MethodNotAllowed, CodecError)
 
@@ -75,11 +75,10 @@ def take_batch(reports: deque[OutcomeReport], count_max: int) -> list[OutcomeRep
 
 def without_result(token: str, reason: str) -> Completion:
     """Return a success whose result cannot be stored. A failure would invite a redrive, which would repeat the finished work."""
-    message = reason[:_REASON_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
-    return Completion(token, "succeeded", error={"type": RESULT_REFUSED, "message": message})
+    return Completion(token, "succeeded", error={"type": RESULT_REFUSED, "message": shortened(reason)})
 
 
 def _without_details(completion: Completion, reason: str) -> Completion:
     if completion.outcome == "succeeded":
         return without_result(completion.token, reason)
-    return replace(completion, error={"type": "ErrorRefused", "message": reason[:_REASON_LENGTH_MAX]}, retry_after_s=None)
+    return replace(completion, error={"type": "ErrorRefused", "message": shortened(reason)}, retry_after_s=None)

@@ -13,7 +13,7 @@ export interface Completion {
 }
 
 interface Setup extends WorkerOptions {
-  intercept?: (request: Received) => Reply | undefined;
+  intercept?: (request: Received) => Reply | Promise<Reply> | undefined;
 }
 
 /** Starts a worker on a fake node that has one job for each element of `jobs`. A job's lease token is its index. */

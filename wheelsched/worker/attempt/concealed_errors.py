@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from wheelsched.client import Completion
 from wheelsched.client.lost_results import RESULT_REFUSED
+from wheelsched.leasing.error_text import fit_error
 from wheelsched.worker import outcomes
 from wheelsched.worker.outcomes import Fatal, NotHandled, Retry, WorkerProcessDied
 
@@ -41,7 +42,7 @@ def describe_without_data(error: BaseException) -> dict[str, str]:
     if isinstance(error, Fatal | Retry) and error.__cause__ is not None:
         error = error.__cause__
     message = str(error) if isinstance(error, _WITHOUT_DATA) else WITHHELD
-    return outcomes.fit_description(outcomes.type_name(error), message, _format_frames(error))
+    return fit_error(outcomes.type_name(error), message, "".join(_format_frames(error)))
 
 
 def _format_frames(error: BaseException) -> list[str]:
@@ -54,6 +55,6 @@ def _format_frames(error: BaseException) -> list[str]:
                 chain.append(other)
     lines = []
     for each in reversed(chain):
-        stack = outcomes.own_frames(traceback.extract_tb(each.__traceback__, limit=-outcomes.TRACEBACK_FRAMES_MAX))
+        stack = outcomes.own_frames(traceback.extract_tb(each.__traceback__, limit=-outcomes.TRACEBACK_FRAMES_MAX - 1))
         lines += ["Traceback (most recent call last):\n", *stack.format(), f"{outcomes.type_name(each)}\n"]
     return lines

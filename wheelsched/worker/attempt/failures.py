@@ -16,6 +16,7 @@ from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.lost_results import lost_result_reason
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.tracebacks import without_variables
+from wheelsched.leasing.error_text import fit_traceback, shortened
 from wheelsched.worker.attempt.concealed_errors import DESCRIPTION_ATTRIBUTE, describe_without_data
 from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe
 
@@ -23,8 +24,7 @@ log = logging.getLogger("wheelsched.worker")
 
 # Only the server knows whether a failure makes the job dead. If it takes longer than this to say so, the failure is logged anyway.
 STATUS_WAIT_S: Final = 2.0
-_CAUSE_LENGTH_MAX: Final = 1_000
-_TRACEBACK_LENGTH_MAX: Final = 65_536
+_TRACEBACK_BYTES_MAX: Final = 65_536
 _FAILED: Final = ("retryable_failure", "fatal_failure")
 _LEASE_LOST: Final = "its lease expired"
 _NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
@@ -41,7 +41,7 @@ class PortableError(Exception):
         described = describe(error)
         trace = described["traceback"]
         with suppress(Exception):  # formatting reads attributes that a subclass may have changed
-            trace = "".join(traceback.format_exception(error))[-_TRACEBACK_LENGTH_MAX:]
+            trace = fit_traceback("".join(traceback.format_exception(error)), _TRACEBACK_BYTES_MAX)
         super().__init__(described["type"], described["message"], trace, _is_deliberate(error), describe_without_data(error))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -196,8 +196,7 @@ def _log_without_status(failure: _Failure) -> None:
 def _cause_of(error: object) -> str:
     if isinstance(error, Mapping) and "type" in error:
         error = f"{error['type']}: {error['message']}" if error.get("message") else error["type"]
-    # Half a surrogate pair, as in a file name that is not UTF-8, would make a handler that writes UTF-8 drop the record.
-    return str(error)[:_CAUSE_LENGTH_MAX].encode(errors="backslashreplace").decode()
+    return shortened(str(error))
 
 
 def _write(claimed: ClaimedJob, cause: str, error: _HeldError | None, *, dead: bool) -> None:

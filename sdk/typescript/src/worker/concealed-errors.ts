@@ -21,9 +21,11 @@ export function concealed(outcome: Outcome, thrown: unknown): Outcome {
     // An error's properties can be getters that throw.
   }
   if (OWN_TYPES.includes(completion.error.type)) error.type = completion.error.type;
+  const { length } = error.traceback;
   while (Buffer.byteLength(JSON.stringify(error.traceback)) > FRAMES_BYTES_MAX) {
     error.traceback = error.traceback.slice(0, Math.max(0, error.traceback.lastIndexOf("\n")));
   }
+  if (error.traceback.length < length) error.traceback += "\n…";
   return { ...outcome, json: JSON.stringify({ ...completion, error }) };
 }
 

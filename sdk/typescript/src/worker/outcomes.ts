@@ -12,6 +12,9 @@ import { checkRange } from "../transport.js";
 
 const MESSAGE_LENGTH_MAX = 500;
 const INNER_ERRORS_MAX = 5;
+// In a stack that is too long, each message keeps at least this much.
+const STACK_MESSAGE_LENGTH_MIN = 200;
+const FRAMES = /((?:\n {4}at .*)+)/;
 
 /** Throw this in a handler to make the job DEAD without further attempts. */
 export class FatalError extends Error {
@@ -145,18 +148,26 @@ export function reduced({ token, kind }: Outcome, rejection: string): Outcome {
 /** Describes anything that was thrown, in the fields that Python workers use and within the size that the server keeps. */
 function describe(error: unknown): { type: string; message: string; traceback: string } {
   const described = { type: "Error", message: "", traceback: "" };
+  let stack = "";
   try {
     if (isError(error)) {
       described.type = typeOf(error);
       described.message = clean(messageOf(error), MESSAGE_LENGTH_MAX);
-      described.traceback = clean(stackOf(error), ERROR_BYTES_MAX);
+      stack = stackOf(error);
     } else {
       described.message = clean(typeof error === "string" ? error : inspect(error), MESSAGE_LENGTH_MAX);
     }
   } catch {
     described.message ||= "the error could not be read";
   }
-  while (described.traceback && Buffer.byteLength(JSON.stringify(described)) > ERROR_BYTES_MAX) {
+  const isTooLong = () => Buffer.byteLength(JSON.stringify(described)) > ERROR_BYTES_MAX;
+  // A stack has a message before each run of frames, and the messages give way first.
+  const parts = stack.split(FRAMES);
+  for (let length = ERROR_BYTES_MAX; length >= STACK_MESSAGE_LENGTH_MIN; length = Math.floor(length * 0.8)) {
+    described.traceback = parts.map((part, index) => clean(part, index % 2 ? ERROR_BYTES_MAX : length)).join("");
+    if (!isTooLong()) return described;
+  }
+  while (described.traceback.length > 2 && isTooLong()) {
     described.traceback = clean(described.traceback, Math.floor(described.traceback.length * 0.8));
   }
   return described;
@@ -202,7 +213,8 @@ export function stackOf(error: unknown, depth = 3): string {
   return lines.join("\n");
 }
 
-/** Shortens text and replaces lone surrogates, which are not valid UTF-8. */
+/** Shortens text, marks the cut, and replaces lone surrogates, which are not valid UTF-8. */
 function clean(text: string, lengthMax: number): string {
-  return String(text).slice(0, lengthMax).toWellFormed();
+  const whole = String(text);
+  return (whole.length > lengthMax ? `${whole.slice(0, lengthMax - 1)}…` : whole).toWellFormed();
 }
