@@ -81,7 +81,7 @@ def crash(job):
         raise Snooze(0, count=False)
     os.kill(os.getpid(), signal.SIGKILL)
 
-@app.task("slow")
+@app.task("slow", processes=False)
 async def slow(job):
     import asyncio, structlog
     structlog.get_logger().warning("waiting", order=7)

@@ -92,7 +92,7 @@ async def perform(
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
-    A plain function runs in a thread, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
+    A handler runs in this process, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
     `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run`, `flow_task`,
     `job_key`, `parent` and `children` set the `Job` properties of the same names.
 
@@ -189,8 +189,9 @@ async def run_attempt(
 
 
 def _starter_for(task: Task[Any], hooks: Hooks | None) -> Starter:
-    # One that would have a process to itself gets a thread: what a test has patched holds there, too.
-    return Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
+    # One that would have a process to itself runs in this one, where a test's patches apply.
+    kind = kind_of(task.handler, processes=False) if task.kind is Kind.PROCESS else task.kind
+    return Coroutines(hooks) if kind is Kind.COROUTINE else TestThreads(hooks)
 
 
 async def _run_with(

@@ -88,7 +88,8 @@ class App(LoadableApp):
         wait_s: How long each poll waits for a job.
         grace_s: How long running handlers may take to finish during a shutdown.
         worker: The worker's name in job histories. The default is the host name and process id.
-        processes: Run plain functions in the process pool, unless their task says `processes=False`.
+        processes: Run plain functions in the process pool, unless their task says `processes=False`. Each `async def` handler must then
+            have its own `processes`.
         strict_order: Always prefer the queues that were registered earlier. By default the queues take turns.
         max_jobs_per_process: Replace a pool process after this many jobs.
         max_memory_mb_per_process: Replace a pool process that uses more than this many MiB after a job.
@@ -188,6 +189,7 @@ class App(LoadableApp):
         # A framework may set this. The worker command calls it with the outboxes that it will relay and a client, and it may raise.
         self._check_relays: Callable[[Any, Any], None] | None = None
         self._processes = processes
+        self._undecided: list[Task[Any]] = []  # The coroutines that have not said whether the app's `processes` applies to them.
         self._on_dead: list[dead_jobs.DeadHook] = []
         self._retry, self._time_zone = checked_task_options("*", {"retry": retry})["retry"], time_zone
         if eager:
@@ -243,8 +245,8 @@ class App(LoadableApp):
         Args:
             queue: The queue to take jobs from.
             name: Lets several handlers share the queue. This one receives the jobs whose label `task` has this value.
-            processes: Run the handler in a separate process, for CPU-bound work. It must be a plain function at the top level of a module.
-                The default for a plain function is the app's `processes`.
+            processes: Run the handler in a separate process, for CPU-bound work. It must be at the top level of a module. The default
+                for a plain function is the app's `processes`.
             reserved_slots: How many of the app's slots only this queue may use.
             ignore_result: Discard what the handler returns, instead of storing it as the job's result.
             max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers. A starting worker stores it
@@ -297,7 +299,7 @@ class App(LoadableApp):
             queue: The queue to take jobs from.
             max_size: The most jobs in one call, up to 1,000. Each job takes a slot, so the app needs at least this many.
             max_wait_s: How long a job may wait for others, up to 60 seconds.
-            processes: A batch cannot run in the process pool. In an app with `processes=True`, pass False for a plain function.
+            processes: A batch cannot run in the process pool. In an app with `processes=True`, pass False.
         """
         if "soft_timeout_s" in options:
             raise TypeError(f"task {queue!r}: a batch has no soft_timeout_s; use timeout_s, and read job.remaining_s")
@@ -317,7 +319,7 @@ class App(LoadableApp):
         def register(handler: Callable[[list[Job[P]]], Any]) -> Task[Any, P]:
             if processes or (processes is None and self._processes and kind_of(cast(Any, handler), processes=False) is Kind.THREAD):
                 raise ValueError(f"task {registration.title!r}: a batch cannot run in the process pool; pass processes=False for a thread")
-            return self._register(registration, handler, False, partial(read_batch_types, local_names=sys._getframe(1).f_locals))
+            return self._register(registration, handler, processes, partial(read_batch_types, local_names=sys._getframe(1).f_locals))
 
         return register
 
@@ -359,6 +361,8 @@ class App(LoadableApp):
 
     def _register(self, registration: Registration, handler: Any, processes: bool | None, read_types: Callable[..., Any]) -> Task[Any]:
         tasks = registration.tasks_for(handler, lambda function: self._kind_of(function, processes), self._producer, read_types)
+        if self._processes and processes is None and tasks[0].kind is Kind.COROUTINE:
+            self._undecided.append(tasks[0])
         self._give_zone(tasks)
         self._tasks.update({task.queue: joined(self._tasks.get(task.queue), task) for task in tasks})
         return tasks[0]
@@ -482,6 +486,20 @@ class App(LoadableApp):
         self._throttle.slots = slots or self._throttle.slots
         return self._settings
 
+    def _check_isolation(self) -> None:
+        """Raise ValueError if jobs would share a process or a context although the app does not expect that."""
+        for task in self._undecided:
+            in_pool = "" if isinstance(task, BatchTask) else "processes=True to run it in the process pool, or "
+            raise ValueError(
+                f"task {task._title!r} is a coroutine in an app with processes=True; "
+                f"give it {in_pool}processes=False to run it on the worker's event loop"
+            )
+        if sys.flags.thread_inherit_context:
+            raise ValueError(
+                "threads inherit context variables in this Python, so a shared thread would keep its first job for ever; "
+                "start the worker with PYTHON_THREAD_INHERIT_CONTEXT=0 or -X thread_inherit_context=0"
+            )
+
     def _check_hooks(self) -> None:
         if self._settings.codec is None:
             self._hooks.check_without_codec()
@@ -585,6 +603,7 @@ class App(LoadableApp):
         for task in members_of(self._tasks.values()):
             check_task(task)
         self._check_hooks()
+        self._check_isolation()
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             # A process for handlers imports the module that started the worker. It would become a worker as well, and never begin.
             raise RuntimeError("the worker was started when its module was imported; start it under if __name__ == '__main__':")
@@ -637,7 +656,7 @@ class App(LoadableApp):
         use_utf8_output()
         # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
         # so would the worker itself, which has to look up the node's address now and then.
-        threads = self._threads_for(self.slots if concurrency is None else concurrency)
+        threads = self._threads_for(max(self.slots if concurrency is None else concurrency, self._throttle.inherited_slots))
         self._executor = DefaultExecutor(threads, thread_name_prefix="wheelsched asyncio")
         urls = self._settings.base_urls if url is None else urls_of(url)
         # This does not use `asyncio.run`, which would wait for ever for a task or a thread that does not stop.
@@ -669,6 +688,8 @@ class App(LoadableApp):
             runner.leftovers.terminate_programs()
         is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
         restart = self._restart_command if status == system.EX_TEMPFAIL and not self._signalled else None
+        if restart:
+            self._throttle.pass_on(restart.environment)
         if restart or (not is_clean and (self._signalled or status == system.EX_TEMPFAIL)):
             handover.replace_process(runner.handover(), status=status, restart=restart, is_stopping=lambda: self._signalled)
         if is_exiting and has_abandoned:

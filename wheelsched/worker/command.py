@@ -34,6 +34,7 @@ from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.own_node import describe_own_node, running_own_node
 from wheelsched.worker.running.settings import WorkerSettings
+from wheelsched.worker.running.throttle import take_inherited_slots
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules, unowned_remedy
 
@@ -63,6 +64,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         options: With `reload`, this process only supervises, and runs its own command line again in a child.
         say: Receives the sentences that are meant for a person. The default prints them.
     """
+    inherited_slots = take_inherited_slots()
     command = Command()
     use_utf8_output()
     say = say or (lambda text: print(text, flush=True))
@@ -93,6 +95,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
     app = _load(application) if isinstance(application, str) else application
     app._restart_command = command
+    app._throttle.inherited_slots = inherited_slots
     logs.after_import()
     tracing.start_export("wheelsched-worker")
 

@@ -152,6 +152,10 @@ export class Transport {
     return this.#address.url;
   }
 
+  get usesTls(): boolean {
+    return this.#access.addresses.some((address) => address.isTls);
+  }
+
   /** Moves on from the node at `url`. Many requests fail together when a node goes down, and only the first of them has an effect. */
   leave(url: string): void {
     if (this.#address.url === url) this.#index = (this.#index + 1) % this.#access.addresses.length;

@@ -47,11 +47,11 @@ def in_process(job: Job) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("handler", [in_coroutine, in_thread, pytest.param(in_process, marks=pytest.mark.slow)])
-def test_a_handler_can_catch_its_soft_timeout_or_fail_of_it(handler):
+@pytest.mark.parametrize(("handler", "processes"), [(in_coroutine, False), (in_thread, False), (in_process, True), (in_coroutine, True)])
+def test_a_handler_can_catch_its_soft_timeout_or_fail_of_it(handler, processes):
     with FakeServer() as server:
         app = app_of(server)
-        app.task("mail", soft_timeout_s=0.2, timeout_s=600, processes=handler is in_process)(handler)
+        app.task("mail", soft_timeout_s=0.2, timeout_s=600, processes=processes)(handler)
         with running(app):
             # A new pool process imports this module during its first attempt, which may use up the whole soft limit.
             server.wait_report(server.add("mail"))

@@ -5,8 +5,9 @@ import threading
 
 import pytest
 
-from tests.unit.worker.test_worker import WAIT_S, app_of, running, server, wait
-from wheelsched.worker import App
+from tests.unit.worker.test_hooks import worker_command
+from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, server, wait
+from wheelsched.worker import App, RestartNeeded
 from wheelsched.worker.running.claims import ClaimLoops
 
 __all__ = ["server"]
@@ -149,3 +150,38 @@ def test_a_wrong_number_of_slots_is_rejected_and_changes_nothing(slots):
     with pytest.raises((TypeError, ValueError), match="slots"):
         app.slots = slots
     assert app.slots == 3
+
+
+RESTARTING = """
+import os
+from wheelsched.worker import App
+
+app = App(max_jobs=1)
+app.on_start(lambda: setattr(app, "slots", 7))
+
+@app.task("q")
+def work(job):
+    before, app.slots = app.slots, job.payload or app.slots
+    return [before, [name for name in os.environ if "SLOTS" in name]]
+"""
+
+
+@pytest.mark.slow
+def test_assigned_slots_outlast_the_restarts_of_the_command(server, tmp_path):
+    jobs = [server.add("q", slots) for slots in (2, None, 7, None)]
+    with worker_command(server, tmp_path, RESTARTING):
+        assert [server.wait_report(job)["result"] for job in jobs] == [[7, []], [2, []], [2, []], [7, []]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_paused_worker_restarts_only_once_it_is_resumed(server, is_stopped):
+    app = app_of(server, max_jobs=1)
+    app.task("q")(lambda job: app.pause())
+    run = Run(app)
+    server.wait_report(server.add("q"))
+    run._thread.join(1.5)
+    assert run._thread.is_alive()
+    (app.stop if is_stopped else app.resume)()
+    run._thread.join(WAIT_S)
+    assert not run._thread.is_alive() and isinstance(run.error, type(None) if is_stopped else RestartNeeded)

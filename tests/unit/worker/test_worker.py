@@ -244,7 +244,8 @@ def test_an_error_is_described_in_4_kib_with_the_end_of_its_traceback() -> None:
     except ValueError as error:
         described = describe(error)
     assert len(json.dumps(described).encode()) <= ERROR_BYTES_MAX
-    assert described["message"] == "x" * 1_000
+    assert described["message"] == "x" * 999 + "…"
+    assert described["traceback"].startswith("Traceback (most recent call last):\n  …\n") and "in deep" in described["traceback"]
 
 
 def test_a_job_whose_result_cannot_be_stored_succeeds_and_says_why(server: FakeServer) -> None:
@@ -1129,8 +1130,6 @@ def test_registration_refuses_what_cannot_work() -> None:
     app.task("mail")(worker_tasks.square)
     with pytest.raises(ValueError, match="already has a handler"):
         app.task("mail")
-    with pytest.raises(ValueError, match="coroutine function"):
-        app.task("other", processes=True)(worker_tasks.quick)
     with pytest.raises(ValueError, match="by name"):
         app.task("other", processes=True)(lambda job: None)
     with pytest.raises(ValueError, match="timeout_s"):

@@ -93,6 +93,7 @@ class Runner:
         self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks, on_dead: Sequence[DeadHook], throttle: Throttle
     ) -> None:
         self._hooks = hooks
+        self._throttle = throttle
         self._settings = settings
         self._tasks = tasks
         self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, codec=settings.codec, **settings.access)
@@ -186,6 +187,7 @@ class Runner:
         if distributions.are_both_installed():
             log.warning("installed_twice", why=distributions.PROBLEM, remedy=distributions.REMEDY)
         await self._hooks.start()
+        self._throttle.on_started()
         logs.after_start(keeps_job_logs=self._settings.job_logs != "never")
         try:
             hooks = with_flask_context(self._hooks)  # A start hook may have pushed that context.
@@ -283,6 +285,9 @@ class Runner:
             await asyncio.wait((idle, self._stop.shutdown), return_when=asyncio.FIRST_COMPLETED)
         finally:
             idle.cancel()
+        # A new process would have neither the pause nor the code that is going to end it.
+        while self._throttle.is_paused and not self._stop.shutdown.done():
+            await asyncio.wait((self._stop.shutdown,), timeout=LIMITS_INTERVAL_S)
         if not self._stop.shutdown.done():
             self._attempts.abandon_all()  # Only handlers that have timed out are left, and the worker claims nothing while it waits.
         for stage, share in ((ShutdownStage.REQUESTED, 0.5), (ShutdownStage.LATE, 0.25), (ShutdownStage.LAST_QUARTER, 0.25)):

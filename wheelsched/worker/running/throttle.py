@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from typing import Final
 
 from wheelsched.worker.attempt.scope import POOL_JOB
 
 SLOTS_MAX: Final = 100_000
+_SLOTS_VARIABLE: Final = "_WHEELSCHED_INHERITED_SLOTS"
 
 
 @dataclass(slots=True)
@@ -19,6 +21,22 @@ class Throttle:
 
     slots: int
     is_paused: bool = False
+    inherited_slots: int = 0  # what the application had assigned in the process that this one has replaced, or 0
+    _slots_at_start: int = 0
+
+    def on_started(self) -> None:
+        """Restore the inherited slots. The import and the start hooks have run again, but what they set is older."""
+        self._slots_at_start, self.slots = self.slots, self.inherited_slots or self.slots
+
+    def pass_on(self, environment: dict[str, str]) -> None:
+        """Add the slots to the environment of the worker's next process, if they have changed since the start."""
+        if self.slots != self._slots_at_start:
+            environment[_SLOTS_VARIABLE] = str(self.slots)
+
+
+def take_inherited_slots() -> int:
+    """Return the slots that `Throttle.pass_on` has left, or 0. The programs that this process starts do not see them."""
+    return int(os.environ.pop(_SLOTS_VARIABLE, 0))
 
 
 def check_outside_pool() -> None:

@@ -2,6 +2,7 @@
 
 import { once } from "node:events";
 import { join } from "node:path";
+import { getCACertificates } from "node:tls";
 import { Worker as Thread } from "node:worker_threads";
 import { type HeartbeatCommand, type HeartbeatNews, type HeartbeatSettings, Heartbeats } from "./heartbeats.js";
 import { LongPollSender, type PollNews } from "./long-polls.js";
@@ -23,13 +24,16 @@ export interface HeartbeatSender {
  */
 export async function startHeartbeats(
   settings: HeartbeatSettings,
+  usesTls: boolean,
   tell: (news: HeartbeatNews) => void,
   onCrash: (error: Error) => void,
 ): Promise<HeartbeatSender> {
   try {
     // The thread needs none of the program's loaders and preloaded modules.
     const env = { ...process.env, NODE_OPTIONS: "" };
-    const options = { workerData: settings, execArgv: [], env };
+    // Node.js keeps the trusted CAs for each thread, and this one gets none of the flags that choose them.
+    const certificates = usesTls ? getCACertificates("default") : undefined;
+    const options = { workerData: { ...settings, certificates }, execArgv: [], env };
     const thread =
       typeof THREAD_PROGRAM === "string"
         ? new Thread(THREAD_PROGRAM, { ...options, eval: true })
