@@ -7,7 +7,7 @@ from wheelsched.core import limits
 from wheelsched.core.settings import Settings
 from wheelsched.model import audit, blobs
 from wheelsched.services.jobs.linked_jobs import CHILDREN_CHECKED_MAX
-from wheelsched.services.queues import QUEUES_OF_TENANT_MAX
+from wheelsched.services.queues import QUEUES_MAX, QUEUES_OF_TENANT_MAX
 
 _DAY_S = 86_400
 
@@ -51,6 +51,7 @@ def files() -> GeneratedFiles:
             "The children that a [restricted token](http.md#tokens-restricted-to-queues) can cancel at once",
             f"{CHILDREN_CHECKED_MAX:,} on each node",
         ],
+        ["The queues of all tenants", f"{QUEUES_MAX:,}"],
         ["A tenant's queues", f"{QUEUES_OF_TENANT_MAX:,}"],
         ["A tenant's tokens", f"{limits.TOKENS_MAX:,}"],
         ["A tenant's sinks", f"{limits.SINKS_MAX:,}"],

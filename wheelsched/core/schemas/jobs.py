@@ -330,8 +330,8 @@ class JobCreate(JobTemplate, kw_only=True):
             Instant,
             Meta(
                 description="When the job was requested, if it is sent later. `start_deadline_s` counts as if it had been sent then. "
-                "`fire_at` is then what it would have been, even if that has passed, except under `ordered_keys`. It is not "
-                "allowed on a parent, and is not compared for an idempotency key."
+                "`fire_at` is then what it would have been, even if that has passed, except under `ordered_keys`. It needs "
+                "`start_deadline_s`, is not allowed on a parent, and is not compared for an idempotency key."
             ),
         ]
         | UnsetType
@@ -573,7 +573,7 @@ class Job(ResponseModel, kw_only=True):
     job_key: str | UnsetType = UNSET
     parent: str | UnsetType = UNSET
     children: ChildrenInfo | UnsetType = UNSET
-    close_by: Annotated[Instant, Meta(description="The deadline for closing a parent. Present only while it is open.")] | UnsetType = UNSET
+    close_by: Annotated[Instant, Meta(description="An open parent's deadline for closing, which `fire_at` shows too.")] | UnsetType = UNSET
     conflict: Annotated[Literal["kept"], Meta(description="With `on_conflict: keep`: this job already had the key.")] | UnsetType = UNSET
     replaced: Annotated[list[str], Meta(description="The ids of the jobs that this create replaced, oldest first.")] | UnsetType = UNSET
 

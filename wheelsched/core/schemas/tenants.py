@@ -17,7 +17,7 @@ _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength":
 ExpiresAt = Annotated[
     str,
     Meta(
-        description="A future RFC 3339 timestamp with an offset or Z. By default the token never expires.",
+        description="A future RFC 3339 timestamp with an offset or Z, or null for a token that never expires.",
         extra_json_schema={"format": "date-time"},
     ),
 ]
@@ -25,7 +25,7 @@ ExpiresAt = Annotated[
 
 class TokenCreate(RequestModel, kw_only=True):
     """A new API token. `tenant` defaults to the request's tenant. Set it to null to create a cluster token, which belongs to no tenant.
-    Only a caller with a cluster token may do that.
+    Only a caller with a cluster token may do that. Without `expires_at`, the token never expires.
     """
 
     name: Annotated[Name, Meta(description="A label for people.")]

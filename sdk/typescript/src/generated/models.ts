@@ -210,8 +210,8 @@ export interface BatchJob {
   delayS?: number | undefined;
   /**
    * When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. `fireAt` is then what it
-   * would have been, even if that has passed, except under `orderedKeys`. It is not allowed on a parent, and is not compared for an
-   * idempotency key.
+   * would have been, even if that has passed, except under `orderedKeys`. It needs `startDeadlineS`, is not allowed on a parent, and
+   * is not compared for an idempotency key.
    */
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
@@ -1225,7 +1225,7 @@ export interface Job {
   jobKey?: string;
   parent?: string;
   children?: ChildrenInfo;
-  /** The deadline for closing a parent. Present only while it is open. */
+  /** An open parent's deadline for closing, which `fireAt` shows too. */
   closeBy?: string;
   /** With `on_conflict: keep`: this job already had the key. */
   conflict?: "kept";
@@ -1275,8 +1275,8 @@ export interface JobCreate {
   delayS?: number | undefined;
   /**
    * When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. `fireAt` is then what it
-   * would have been, even if that has passed, except under `orderedKeys`. It is not allowed on a parent, and is not compared for an
-   * idempotency key.
+   * would have been, even if that has passed, except under `orderedKeys`. It needs `startDeadlineS`, is not allowed on a parent, and
+   * is not compared for an idempotency key.
    */
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
@@ -2459,7 +2459,7 @@ export interface TenantUsage {
 
 /**
  * A new API token. `tenant` defaults to the request's tenant. Set it to null to create a cluster token, which belongs to no tenant.
- * Only a caller with a cluster token may do that.
+ * Only a caller with a cluster token may do that. Without `expiresAt`, the token never expires.
  */
 export interface TokenCreate {
   /** A label for people. */
@@ -2468,7 +2468,7 @@ export interface TokenCreate {
   scopes: ReadonlyArray<"admin" | "monitor" | "operate" | "produce" | "read" | "work">;
   /** Restricts the token to these queues. Each name may end in `*`. Cannot be combined with `admin`. */
   queues?: ReadonlyArray<string> | null | undefined;
-  /** A future RFC 3339 timestamp with an offset or Z. By default the token never expires. */
+  /** A future RFC 3339 timestamp with an offset or Z, or null for a token that never expires. */
   expiresAt?: Date | string | null | undefined;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   tenant?: string | null | undefined;
@@ -2518,7 +2518,7 @@ export interface TokenPage {
 export interface TokenRotate {
   /** How long the old token stays valid, in seconds. */
   overlapS?: number | undefined;
-  /** A future RFC 3339 timestamp with an offset or Z. By default the token never expires. */
+  /** A future RFC 3339 timestamp with an offset or Z, or null for a token that never expires. */
   expiresAt?: Date | string | null | undefined;
 }
 
