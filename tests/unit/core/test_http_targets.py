@@ -8,7 +8,7 @@ import pytest
 from msgspec import UNSET
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.schemas.callbacks import decode_target, origin_of, store_target
+from wheelsched.core.schemas.callbacks import decode_target, host_of, origin_of, store_target
 from wheelsched.core.schemas.jobs import HttpTarget
 from wheelsched.core.schemas.problem import Fault
 from wheelsched.core.schemas.strict_json import decode, encode
@@ -151,3 +151,9 @@ def test_what_is_stored_is_what_was_given() -> None:
 def test_a_secret_header_needs_an_https_url():
     (fault,) = faults_of(url="HTTP://a.example/", headers={"X-Plain": "a", "X-Key": {"secret": "key"}})
     assert "use an https URL" in str(fault)
+
+
+@pytest.mark.parametrize("text", ["127.0.0.1:9000", "api.example.com:443"])
+def test_a_host_with_a_port_is_told_to_omit_it(text):
+    with pytest.raises(ValueError, match="omit the scheme, port and path"):
+        host_of(text)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from datetime import UTC, datetime, timedelta
-from typing import Any, get_args
+from functools import partial
+from typing import Any, Final, get_args
 
 import click
 
@@ -17,6 +18,16 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
+def _only_value(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> str | None:
+    """Reject two values of one filter. click would keep the last, and the command would silently leave out the other's jobs."""
+    if len(set(values)) > 1:
+        raise click.BadParameter("this filter takes one value; run the command once for each")
+    return values[0] if values else None
+
+
+_single_filter: Final = partial(click.option, multiple=True, callback=_only_value)
+
+
 def filter_options(command: Any, *, payload_flag: str = "--payload") -> Any:
     """Add the job filter options. `filter_of` turns their values into the SDK's parameters."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
@@ -27,9 +38,9 @@ def filter_options(command: Any, *, payload_flag: str = "--payload") -> Any:
             default=None,
             help="Leave out or include the next run of each schedule. A list includes it, and a change does so only with --schedule.",
         ),
-        click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
-        click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
-        click.option(
+        _single_filter("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
+        _single_filter("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
+        _single_filter(
             payload_flag,
             "payload",
             metavar="TEXT",
@@ -39,15 +50,15 @@ def filter_options(command: Any, *, payload_flag: str = "--payload") -> Any:
         click.option("--since", "since_s", type=DURATION, help="Like --from, but this long ago, such as 2h."),
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
         click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),
-        click.option("--parent", metavar="JOB_ID", help="Only the children of this job."),
-        click.option("--job-key", help="Only unfinished jobs with this key. Needs --queue."),
-        click.option("--schedule", help="Only runs of this schedule."),
+        _single_filter("--parent", metavar="JOB_ID", help="Only the children of this job."),
+        _single_filter("--job-key", help="Only unfinished jobs with this key. Needs --queue."),
+        _single_filter("--schedule", help="Only runs of this schedule."),
         click.option(
             "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."
         ),
-        click.option("--task", help="Only jobs of this task. It is short for --label task=NAME."),
+        _single_filter("--task", help="Only jobs of this task. It is short for --label task=NAME."),
         click.option("--status", multiple=True, type=statuses, help="Only this status; may be repeated."),
-        click.option("--queue", help="Only this queue."),
+        _single_filter("--queue", help="Only this queue."),
     ):
         command = option(command)
     return command

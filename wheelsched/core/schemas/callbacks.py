@@ -174,7 +174,7 @@ def path_of(url: str) -> str:
 
 def host_of(text: str) -> str:
     """Return a bare host name or IP address in lower case, without IPv6 brackets. Raise `ValueError` with the reason if it is invalid."""
-    if _HOST.match(text) is None:
+    if _HOST.match(text) is None or text.count(":") == 1:
         raise ValueError("is not a host name; omit the scheme, port and path, like api.example.com")
     return origin_of(f"http://[{text.strip('[]')}]/" if ":" in text else f"http://{text}/").host
 
