@@ -332,6 +332,13 @@ def a_file(folder: Path, names: Sequence[str], data_dir: str, group_count: int =
     return str(path)
 
 
+def test_all_nodes_are_restored_whatever_their_names(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder, names = asyncio.run(a_backup(tmp_path / "b")), ["m1", "m2", "m3"]
+    capsys.readouterr()
+    code, made, error = run("restore", str(folder), "-c", a_file(tmp_path, names, str(tmp_path / "data" / "{id}")), capsys=capsys)
+    assert code == 0 and [node["node"] for node in made["nodes"]] == names, error
+
+
 def test_verify_and_restore_as_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = asyncio.run(a_backup(tmp_path / "b"))
     capsys.readouterr()

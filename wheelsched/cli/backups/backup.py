@@ -30,7 +30,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
-from wheelsched.runtime.config import Value, load_settings
+from wheelsched.runtime.config import check_settings, load_settings
 from wheelsched.runtime.per_process_settings import has_shared_blobs
 
 if TYPE_CHECKING:
@@ -235,7 +235,7 @@ def restore(
     if at is not None and latest_per_group:
         raise click.UsageError("give either --at or --latest-per-group")
     if file is not None and data_dir is None:
-        settings, release = load_settings(file, overrides=_overrides(node_id)), _RELEASE
+        settings, release = check_settings(file) if node_id is None else load_settings(file, overrides={"node.id": node_id}), _RELEASE
     elif data_dir and file is None and node_id is None:
         from wheelsched.cli.processes.own_node import load_own_settings
 
@@ -264,10 +264,6 @@ def restore(
         without_later_jobs=without_later_jobs,
     )
     return _restore(output, folder, settings, nodes, hold=hold, release=release, prepare=prepare)
-
-
-def _overrides(node_id: str | None) -> dict[str, Value]:
-    return {} if node_id is None else {"node.id": node_id}
 
 
 def _nodes(settings: Settings, node_id: str | None) -> list[str]:
