@@ -176,6 +176,24 @@ def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_once_the_a
         wait_until(lambda: not http.get("/v1/jobs?limit=1&status=CANCELLED")["jobs"] and not refused(http))
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("disk", [300_000_000], indirect=True)
+def test_a_disk_full_of_large_results_gets_room_once_the_retention_is_lowered(node: NodeProcess) -> None:
+    with Http(node.url) as http:
+        for _ in range(40):
+            if (created := http.call("POST", "/v1/jobs", {"queue": "mail"})).status == 201:
+                (job,) = http.claim(lease_s=600, wait_s=10)
+                http.call("POST", f"/v1/attempts/{job['lease_token']}:succeed", "x" * 8_000_000)
+            if created.status == 503 or shutil.disk_usage(node.data_dir).free < 29_000_000:
+                break
+        assert "the disk is nearly full" in wait_until(lambda: refused(http))["detail"]
+        began_s = time.monotonic()
+        assert http.call("PUT", "/v1/queues/mail", {"retention_s": 0}).status == 200
+        wait_until(lambda: not refused(http), timeout_s=180)
+        print(f"new jobs were accepted after {time.monotonic() - began_s:.0f} s")
+    assert node.log_faults() == []
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("disk", "job_count"), [(2 << 30, 14_000), (1 << 30, 100_000)], indirect=["disk"], ids=["2GiB", "1GiB"])

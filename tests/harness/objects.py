@@ -20,8 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 from obstore.store import from_url
 
-from wheelsched.services.blobs.location_users import USERS_FOLDER
-from wheelsched.services.blobs.storage_owner import OWNER_NAME
+from wheelsched.services.blobs.storage_owner import OWNER_NAME, USERS_FOLDER
 
 
 def store_url(folder: Path) -> str:

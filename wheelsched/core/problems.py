@@ -218,7 +218,7 @@ _ROWS: Final = (
     ),
     ProblemKind(
         "storage-foreign", WARNINGS, AT_ONCE, NOTICING_NODE,
-        "`blobs.url` or `backups.url` belongs to another cluster, or a restored copy uses it too, so this one deletes nothing there.",
+        "`blobs.url` or `backups.url` belongs to another cluster, so this one deletes nothing there.",
         "docs/operate/storage.md#one-cluster-for-each-location",
     ),
     ProblemKind(

@@ -6,6 +6,8 @@ from wheelsched.engine.transaction import Transaction
 from wheelsched.model import keys
 from wheelsched.model.blobs import NAMED_WITHIN_MS, cannot_be_named, named_by, naming_key, result_blob, uploaded_at_ms
 from wheelsched.model.commands import Reply
+from wheelsched.model.effects import Effect, ResultBlobFreed
+from wheelsched.model.rows import FinishedJobRow
 
 
 def keep_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
@@ -20,10 +22,11 @@ def free_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
         txn.delete(keys.META, naming_key(txn.group, ref, owner))
 
 
-def free_result_blob(txn: Transaction, job_id: bytes, result: bytes) -> None:
-    """Delete the row which records that a job references the blob in its stored `result`, if that is one."""
-    if (blob := result_blob(result)) is not None:
-        txn.delete(keys.META, naming_key(txn.group, blob.ref, job_id))
+def free_result_blob(txn: Transaction, effects: list[Effect], done: FinishedJobRow) -> None:
+    """Delete the row which records that a job references the blob in its stored result, if that is one."""
+    if (blob := result_blob(done.result)) is not None:
+        txn.delete(keys.META, naming_key(txn.group, blob.ref, done.state.job_id))
+        effects.append(ResultBlobFreed(done.state.tenant, blob.ref))
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:

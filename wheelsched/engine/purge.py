@@ -113,7 +113,7 @@ def forget_finished(context: ApplyContext, done: FinishedJobRow) -> None:
     drop_attempts(context, state)
     expiries.remove(context.txn, state, done.job)
     if done.result:
-        free_result_blob(context.txn, state.job_id, done.result)
+        free_result_blob(context.txn, context.effects, done)
     context.forget("purge", state, done.job)
 
 

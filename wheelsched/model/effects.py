@@ -105,6 +105,13 @@ class ExpiryAdded(msgspec.Struct, frozen=True, gc=False):
     at_ms: int
 
 
+class ResultBlobFreed(msgspec.Struct, frozen=True, gc=False):
+    """The job whose result was the blob `ref` has been deleted or will run again, so nothing can use that blob any more."""
+
+    tenant: str
+    ref: str
+
+
 class RestoreHoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
@@ -155,6 +162,7 @@ Effect = (
     | OverlapCancelDeferred
     | ParentCancelled
     | ExpiryAdded
+    | ResultBlobFreed
     | RestoreHoldReleased
     | StandbyNodesPromoted
     | FormatRaised

@@ -42,6 +42,7 @@ from wheelsched.services.backup.blob_copies import BlobSources
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.backup.detached import DetachedBackups
 from wheelsched.services.blob_access import BlobAccess
+from wheelsched.services.blobs.freed_results import FreedResultDeleter
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.blobs.storage_owner import DataIdentity
@@ -158,6 +159,7 @@ class NodeComponents:
         replicas = self.replicas = self.make_replicas(self)
         trusted_time = self.trusted_time = open_trusted_time(store, replicas, clock)
         self.data_time = DataTime(replicas, clock)
+        self.blobs: BlobService
         archive_line = self.archive_line
         line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
         dispatcher = self.dispatcher = Dispatcher(
@@ -175,7 +177,7 @@ class NodeComponents:
             executor_count=settings.executor.processes,
             weight_of=self._weight_of,
             is_contended=self.is_contended,
-            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, trusted_time, rng, line_of)
+            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, trusted_time, rng, line_of, lambda: self.blobs)
             if settings.archive.url
             else None,
         )
@@ -244,6 +246,7 @@ class NodeComponents:
             identity=data_identity,
         )
         self.detached_backups = DetachedBackups(self.backups, leaders)
+        self.freed_results = FreedResultDeleter(self.blobs, replicas, self._may_delete_results)
 
         # Tenants.
         propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
@@ -310,6 +313,7 @@ class NodeComponents:
 
         timed = (
             VirtualClockTask(self.blobs.run_once),
+            VirtualClockTask(self.freed_results.run_once),
             VirtualClockTask(feed_retention.run_once, feed_retention.stops),
             VirtualClockTask(self.quotas.forget_counts),
             VirtualClockTask(self.timed_pauses.run_once, self.timed_pauses.stops),
@@ -324,6 +328,7 @@ class NodeComponents:
             "time zones": self.zones.run,
             "rewinds": self.rewinds.run,
             "blobs": self.blobs.run,
+            "freed results": self.freed_results.run,
             "backups": self.continuous_backups.run,
             "requested backups": self.detached_backups.run,
             "sinks": self.sinks.run,
@@ -372,6 +377,10 @@ class NodeComponents:
         # A restore to just before a tenant's deletion needs its newest blobs too.
         return await self.continuous_backups.copy_blobs() and await self.blobs.sweep(tenant, before_ms)
 
+    async def _may_delete_results(self) -> bool:
+        """Return whether no backup still needs the results of the jobs that have gone. A one-off backup copies blobs after their jobs."""
+        return await self.continuous_backups.copy_blobs() and not await self.detached_backups.is_any_running()
+
     def _cluster_id(self) -> bytes:
         return b"" if self.membership is None else self.membership.cluster_id
 
@@ -406,6 +415,7 @@ class NodeComponents:
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
+            self.freed_results.on_effects(group, effects)
             if effects and type(effects[0]) is RewindChanged:
                 self.rewinds.wake()
             if self.feed_watcher.activity:

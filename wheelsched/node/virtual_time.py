@@ -29,7 +29,7 @@ class VirtualClockTask(NamedTuple):
         stops: Given that target time, returns the earlier times at which the clock must stop so that this task can run.
     """
 
-    run_once: Callable[[], Awaitable[None]]
+    run_once: Callable[[], Awaitable[object]]
     stops: Callable[[int], Iterable[int]] = lambda _to_ms: ()
 
 

@@ -60,6 +60,35 @@ async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node
 
 
 @pytest.mark.slow
+async def test_a_job_with_a_large_payload_and_result_is_read_back_from_the_archive_alone(node: DirectNode, tmp_path: Path) -> None:
+    payload, result = "p" * 70_000, "r" * 70_000
+    await node.client.jobs.create("q", payload)
+    (claimed,) = await node.client.claim("q")
+    await node.client.complete(claimed.lease_token, result=result)
+    await node.advance(s=31 * DAY_S)
+    await node.advance(s=DAY_S)
+    assert await here(node) == [] and await node.node.blobs.owners_on_nodes() == set()
+    (line,) = map(json.loads, archived(node.settings.archive.url))
+    assert {part: json.loads((tmp_path / name).read_bytes()) for part, name in line["blobs"].items()} == {
+        "payload": payload,
+        "result": result,
+    }
+
+
+@pytest.mark.slow
+async def test_a_job_stays_while_its_blob_is_unreachable_and_is_archived_without_one_that_is_lost(tmp_path: Path) -> None:
+    async with open_test_node(settings={name: {"url": (tmp_path / name).as_uri()} for name in ("archive", "blobs")}) as node:
+        job = await node.client.jobs.create("q", "p" * 70_000)
+        await node.client.jobs.cancel(job.job_id)
+        with out_of_reach(tmp_path / "blobs"):
+            await node.advance(s=31 * DAY_S)
+            assert await here(node) == [job.job_id]
+        await node.node.blobs.objects.delete(names_in(node.settings.blobs.url))
+        await node.advance(s=60)
+        assert (there(node), await here(node)) == ([job.job_id], [])
+
+
+@pytest.mark.slow
 async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.scheduler.upkeep.retention.SLICE_JOBS", 3)
     monkeypatch.setattr("wheelsched.services.blobs.job_archive.FILE_BYTES_MAX", 10_000)

@@ -54,7 +54,7 @@ async def test_an_unused_blob_stays_a_week_longer_in_a_shared_store(tmp_path, is
         assert await node.node.blobs.open("default", ref) is None
 
 
-async def test_a_deleted_tenants_blobs_and_markers_leave_a_shared_store_at_once(tmp_path):
+async def test_a_deleted_tenants_blobs_stay_in_a_shared_store_for_the_usual_week(tmp_path):
     url = store_url(tmp_path / "blobs")
     async with open_callers(tmp_path, blobs={"url": url}) as callers:
         await callers.ok("POST", "/v1/blobs", b"old", tenant="acme")
@@ -65,4 +65,7 @@ async def test_a_deleted_tenants_blobs_and_markers_leave_a_shared_store_at_once(
         await callers.node.advance(s=60)
         for _ in range(2):
             await callers.node.node.tenants.wipe()
+        await advance_days(callers.node, 6)
+        assert len(blobs_in(url)) == 2
+        await advance_days(callers.node, 4)
         assert names_in(url) == []

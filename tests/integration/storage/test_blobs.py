@@ -21,8 +21,7 @@ from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFoun
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.core.settings import SettingsError
 from wheelsched.runtime.config import load_settings
-from wheelsched.services.blobs.location_users import USERS_FOLDER
-from wheelsched.services.blobs.storage_owner import OWNER_NAME
+from wheelsched.services.blobs.storage_owner import OWNER_NAME, USERS_FOLDER
 from wheelsched.store.object_store import PIECE_BYTES, ObjectStore, TemporaryObjectFile
 from wheelsched.worker import App
 

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from tests.harness.node import make_settings, open_test_node
 from tests.harness.objects import names_in, out_of_reach
 from tests.harness.socket_cluster import SocketCluster, in_memory, is_settled, member
-from tests.support.backups import START_MS, back_up, backed_up, restored_node, upload_without_threads, wait_for
+from tests.support.backups import back_up, backed_up, restored_node, upload_without_threads, wait_for
 from wheelsched.cluster.membership.bootstrap import BootstrapRefused
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.node import build, open_node
 from wheelsched.services.backup.continuous import service
+from wheelsched.services.blobs.names import is_blob
 from wheelsched.services.blobs.storage_owner import OWNER_NAME
 from wheelsched.store import DataDirectoryUnusable
 
@@ -25,7 +26,11 @@ def sharing(tmp_path, **cluster):
 
 
 async def sweep(node):
-    return await node.while_running(node.node.blobs.sweep("default", INSTANT_MS_MAX))
+    """Sweep twice, a week apart, and return the names of the blobs that are left."""
+    for days in (0, 7):
+        await node.advance(s=days * 86_400)
+        assert await node.while_running(node.node.blobs.sweep("default", INSTANT_MS_MAX))
+    return list(filter(is_blob, names_in(node.settings.blobs.url)))
 
 
 async def risks(node):
@@ -70,43 +75,24 @@ async def test_a_location_in_use_stops_only_a_node_without_data(tmp_path, settin
 async def test_only_the_same_data_under_the_same_name_deletes_blobs(tmp_path, name, is_restored):
     async with open_test_node(settings=sharing(tmp_path, name="prod")) as production:
         await back_up(production, tmp_path / "backup")
-        assert await sweep(production)
+        assert await sweep(production) == []
         await production.client.put_blob(b"1")
-    settings, url = sharing(tmp_path, name=name), (tmp_path / "blobs").as_uri()
+    settings = sharing(tmp_path, name=name)
     async with restored_node(tmp_path / "backup", settings=settings) if is_restored else open_test_node(settings=settings) as other:
-        assert not await sweep(other) and len(names_in(url)) == 1
+        await other.advance(s=10 * 86_400)
+        assert len(await sweep(other)) == 1
         await wait_for_warning(other)
         (tmp_path / "blobs" / OWNER_NAME).unlink()
-        await other.advance(s=8 * 86_400)
-        assert await sweep(other) and names_in(url) == [] and not other.node.blobs.ownership.problem
+        assert await sweep(other) == [] and not other.node.blobs.ownership.problem
 
 
-async def test_neither_a_restored_copy_nor_its_running_original_deletes_the_others_blobs(tmp_path):
-    settings = sharing(tmp_path)
-    async with open_test_node(settings=settings) as production:
-        assert await sweep(production)
-        await back_up(production, tmp_path / "backup")
-        await production.client.jobs.create("q", payload_ref=await production.client.put_blob(b"1"))
-        async with restored_node(tmp_path / "backup", now_ms=START_MS + 1_000, settings=settings) as copy:
-            await copy.client.jobs.create("q", payload_ref=await copy.client.put_blob(b"2"))
-            await sweep(copy)
-            assert len(names_in(settings["blobs"]["url"])) == 2
-            await sweep(production)
-            assert len(names_in(settings["blobs"]["url"])) == 2
-            await wait_for_warning(production)
-
-
-async def test_a_restored_cluster_deletes_blobs_once_its_original_has_been_silent_for_a_week(tmp_path):
-    settings = sharing(tmp_path)
-    async with open_test_node(settings=settings) as production:
-        assert await sweep(production)
-        await back_up(production, tmp_path / "backup")
-        await production.client.put_blob(b"1")
-    async with restored_node(tmp_path / "backup", settings=settings) as restored:
-        for days, blob_count in ((6, 1), (2, 0)):
-            await restored.advance(s=days * 86_400)
-            await sweep(restored)
-            assert len(names_in(settings["blobs"]["url"])) == blob_count and not restored.node.blobs.ownership.problem
+async def test_a_cluster_whose_trusted_time_lags_unmarks_its_newest_blobs(tmp_path):
+    async with open_test_node(settings=sharing(tmp_path)) as node:
+        await node.client.jobs.create("q", payload_ref=await node.client.put_blob(b"1"))
+        (blob,) = tmp_path.glob("blobs/*/default/blob_*")
+        (marker := blob.with_suffix(".unused")).write_text("1")
+        assert await node.while_running(node.node.blobs.sweep("", node.now_ms - 20 * 86_400_000))
+        assert blob.exists() and not marker.exists()
 
 
 async def test_a_cluster_backs_up_to_anothers_location_but_prunes_nothing_there(tmp_path, monkeypatch):

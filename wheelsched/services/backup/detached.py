@@ -14,6 +14,7 @@ from wheelsched.core.schemas.cluster import BackupInfo
 from wheelsched.services.backup.backup_requests import BackupService
 
 FIND_BACKUPS: Final[Rpc[list[BackupInfo]]] = Rpc("find_backups", tuple[str], list[BackupInfo], is_safe=True)
+IS_BACKING_UP: Final[Rpc[bool]] = Rpc("is_backing_up", tuple[()], bool, is_safe=True)
 
 
 class DetachedBackups:
@@ -24,6 +25,7 @@ class DetachedBackups:
         self._leaders = leaders
         self._tasks: asyncio.TaskGroup | None = None
         leaders.serve(FIND_BACKUPS, lambda path: [record.info() for record in backups.recent() if record.path == path])
+        leaders.serve(IS_BACKING_UP, lambda: any(record.state == "running" for record in backups.recent()))
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as self._tasks:
@@ -48,6 +50,10 @@ class DetachedBackups:
         except Exception as error:  # raising it here would stop the node
             return error
         return record.info()
+
+    async def is_any_running(self) -> bool:
+        """Return whether a node that responds is writing a backup."""
+        return any((await self._leaders.ask_everyone(IS_BACKING_UP)).values())
 
     async def find(self, path: str) -> list[BackupInfo]:
         """Return the recent backups to `path` of all nodes that respond, newest first."""

@@ -1,7 +1,8 @@
 """Archives jobs whose retention has expired: they are collected, written to `archive.url`, and only then purged.
 
 Each purge names the exact jobs and versions that were written, so a job is always in the store or in the archive. Progress is not
-persisted: after a crash or an election the same jobs may be archived twice.
+persisted: after a crash or an election the same jobs may be archived twice. A job's blobs are copied first, into `_blobs/` beside its
+file, which query engines skip because of the underscore.
 """
 
 from __future__ import annotations
@@ -14,18 +15,22 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+import msgspec
 import structlog
 from msgspec.structs import replace
 
 from wheelsched.cluster.replication import MultiRaft
+from wheelsched.core.blob_refs import blob_id
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
+from wheelsched.model import keys
+from wheelsched.model.blobs import result_blob
 from wheelsched.model.commands import PurgeExpiredJobs
 from wheelsched.model.idempotency import kept_until_ms
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import JobState, decode_done, decode_spec, done_key_of, split_job
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
@@ -33,6 +38,7 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger, Purge
+from wheelsched.services.blobs.service import BlobService
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 
@@ -63,11 +69,13 @@ class ArchivingPurger(JobPurger):
         trusted_time: TrustedTime,
         rng: Rng,
         line_of: Callable[[JobState], bytes] | None,
+        blobs: Callable[[], BlobService],
         queues: QueueRegistry,
         led: Sequence[int],
     ) -> None:
         super().__init__(queues, store, replicas, clock, trusted_time, led=led, interval_s=EVERY_S)
         self.line_of = line_of
+        self._blobs = blobs
         self._objects = ObjectStore(settings.archive.url, "archive.url")
         self._node_id = settings.node.id
         self._rng = rng
@@ -82,7 +90,7 @@ class ArchivingPurger(JobPurger):
     @property
     def lag_s(self) -> float:
         """Return how long expired jobs have been waiting while archiving fails, or 0 if it is not failing."""
-        return max(self._now_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
+        return max(self._clock.wall_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
 
     def _is_time(self, now_ms: int) -> bool:
         # Sweep sooner if work is left or the disk is low. A group whose leader changes often would never reach the full hour.
@@ -130,16 +138,41 @@ class ArchivingPurger(JobPurger):
             line = self.line_of(state) if group in self._led else b""
         if not line:
             return
+        day = format_instant(state.finished_at_ms)[:10]
+        if copies := await self._copy_blobs(group, state, day):
+            line = b'%b,"blobs":%b}\n' % (line[:-2], msgspec.json.encode(copies))
         if sum(map(len, self._files.values())) + len(line) > FILE_BYTES_MAX:
             await self._write_and_purge()
-        self._files[format_instant(state.finished_at_ms)[:10]] += line
+        self._files[day] += line
         self._purges[group, command].append((state.job_id, state.version))
         self._collected.add(state.job_id)
         if isinstance(command, PurgeExpiredJobs):
             over_since_ms = command.entries[0][0]
         else:
-            over_since_ms = max(state.finished_at_ms + self._now_ms() - command.before_ms, kept_until_ms(state))
+            over_since_ms = max(state.finished_at_ms + self._clock.wall_ms() - command.before_ms, kept_until_ms(state))
         self._over_since_ms = min(self._over_since_ms, over_since_ms)
+
+    async def _copy_blobs(self, group: int, state: JobState, day: str) -> dict[str, str]:
+        """Copy a job's payload and result to the archive if they are blobs, and return the names of the copies."""
+        row = self._store.get(keys.DONE, done_key_of(group, state))
+        assert row is not None  # the job's line has just been read
+        done, copies = decode_done(row), {}
+        result = result_blob(done.result)
+        refs = {"payload": decode_spec(split_job(done.job)[0]).payload_ref, "result": result.ref if result else ""}
+        for part, ref in refs.items():
+            if not ref:
+                continue
+            name = f"date={day}/_blobs/{state.tenant}/{blob_id(ref)}"
+            if await self._objects.size(name) is None:  # a schedule's runs share their payload
+                if (blob := await self._blobs().open(state.tenant, ref)) is None:
+                    log.warning("archived_blob_missing", job_id=format_job_id(state.job_id), part=part)
+                    continue
+                file = io.BytesIO()
+                async for piece in blob.pieces:
+                    file.write(piece)
+                await self._objects.put(name, file)
+            copies[part] = name
+        return copies
 
     async def _write_and_purge(self) -> None:
         """Write the buffered jobs to the archive, then purge them. If the store is unreachable, raise `Unavailable` and keep them."""

@@ -33,7 +33,7 @@ from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
 from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.blobs.leftovers import LeftoverBlobs
-from wheelsched.services.blobs.names import day_of
+from wheelsched.services.blobs.names import blob_name, day_of
 from wheelsched.services.blobs.replicated import ReplicatedBlobs
 from wheelsched.services.blobs.storage_owner import DataIdentity, LocationOwnership
 from wheelsched.store import Store
@@ -51,7 +51,7 @@ LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_RETRY_MS: Final = 600_000
 # One-off backups do not copy the blobs in a shared store. So its daily sweep deletes a blob only this long after it first found it
-# unreferenced, which leaves time to restore one.
+# unreferenced, which leaves time to restore one, and for any other cluster that uses the blob to take that marker off.
 SHARED_GRACE_MS: Final = 7 * 86_400_000
 CHECK_INTERVAL_S: Final = 10.0
 _UNUSED: Final = ".unused"
@@ -227,11 +227,18 @@ class BlobService:
 
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
-        keep_ms = max(self._keep_ms, SHARED_GRACE_MS) if self._may_be_shared and not tenant else self._keep_ms
+        keep_ms = max(self._keep_ms, SHARED_GRACE_MS) if self._may_be_shared else self._keep_ms
         is_done = self.objects is None or await self.sweep_store(self.objects, self.ownership, tenant, before_ms, keep_ms)
         with LogAndSuppressErrors("blob sweep"):
             return await self._sweep_replicated(tenant, before_ms) and is_done
         return False
+
+    async def delete_from_nodes(self, tenant: str, ref: str) -> None:
+        """Delete a blob that nothing can use any more, if it is on the nodes' own disks. One in a shared store stays for restores."""
+        if self.is_local and self.objects is not None:
+            await self.objects.delete([blob_name(tenant, ref)])
+        if await self.replicated.size(tenant, ref):
+            await self.replicated.delete(tenant, ref)
 
     async def owners_on_nodes(self) -> set[str]:
         """Return the tenants that have blobs on the nodes' own disks, which leaves out a shared store."""
@@ -273,16 +280,18 @@ class BlobService:
     async def _sweep(self, objects: ObjectStore, ownership: LocationOwnership | None, tenant: str, before_ms: int, keep_ms: int) -> bool:
         count = 0
         try:
-            if ownership is not None and not (await ownership.may_delete() and await ownership.is_only_user(self._trusted_time)):
-                if ownership.problem:
-                    raise Unavailable(ownership.problem)
-                return not tenant  # This cluster was restored recently. A later daily sweep deletes the blobs.
+            may_delete = ownership is None or (await ownership.may_delete() and not await ownership.renew_mark(self._trusted_time))
+            # Another cluster may have marked blobs that seem young to this one, whose trusted time lags after a downtime.
+            last_day = day_of(max(before_ms, 0 if ownership is None else self._trusted_time.latest_ms()))
             for day in await objects.folders():
-                if day <= day_of(max(before_ms, 0)):
+                if day <= last_day:
                     async for names in objects.names(f"{day}/{tenant}"):
                         unreferenced = await self._unreferenced(names, before_ms)
+                        await objects.delete(list({name for name in names if name.endswith(_UNUSED)}.difference(unreferenced)))
+                        if not may_delete:
+                            continue
                         if keep_ms:
-                            unreferenced = await self._past_keeping(objects, names, set(unreferenced), keep_ms)
+                            unreferenced = await self._past_keeping(objects, unreferenced, keep_ms)
                         await objects.delete(unreferenced)
                         count += len(unreferenced)
         except WheelschedError as error:
@@ -292,15 +301,12 @@ class BlobService:
             log.info("blobs_swept", deleted=count)
         return True
 
-    async def _past_keeping(self, objects: ObjectStore, names: list[str], unreferenced: set[str], keep_ms: int) -> list[str]:
-        """Return what can be deleted of `names`. A marker beside each unreferenced blob records when it was first found to be so."""
+    async def _past_keeping(self, objects: ObjectStore, unreferenced: list[str], keep_ms: int) -> list[str]:
+        """Return what can be deleted of `unreferenced`. A marker beside each blob records when it was first found to be so."""
         now_ms = self._trusted_time.latest_ms()
-        expired = []
-        for name in names:
-            if name.endswith(_UNUSED):
-                if name not in unreferenced:  # a restore has brought its job back
-                    expired.append(name)
-            elif name in unreferenced:
+        expired: list[str] = []
+        for name in unreferenced:
+            if not name.endswith(_UNUSED):
                 since = await objects.get(name + _UNUSED) or b""
                 if not since.isdigit():
                     await objects.put(name + _UNUSED, io.BytesIO(b"%d" % now_ms))
