@@ -164,6 +164,8 @@ class Writer:
             self._change_due_jobs()
             self._keep_for_own_retention()
             self._rewind()
+        if self._format > 8:
+            self._keep_slightly_early_runs()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -498,6 +500,25 @@ class Writer:
         for group in (DATA, META):
             self.enter(group, c.AdvanceRewind(1, OTHER_ROWS), *[c.RewindOtherRows(100)] * 8)
             self.enter(group, c.EndRewind(1))
+
+    def _keep_slightly_early_runs(self) -> None:
+        """Finish two runs an hour early and rewind. Discard both, backfill one again, and let the schedule go on."""
+        leap_ms, schedule_id = self._now_ms, b"e" * 16
+        definition = Definition(schedule_id, "a", "early", "early", every_ms=MINUTE_MS, anchor_ms=0, spec=encode_spec(JobSpec()))
+        times_ms = [leap_ms + number * MINUTE_MS for number in range(1, 4)]
+        self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence(times_ms[0], before_ms=leap_ms)))
+        self._now_ms = wrong_ms = leap_ms + 60 * MINUTE_MS
+        runs = [(at_ms, "") for at_ms in times_ms[:2]]
+        self.enter(DATA, c.ProcessOccurrence("a", "early", 1, times_ms[0], NextOccurrence(times_ms[2]), runs, True), c.Fire(wrong_ms))
+        job_ids = [job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "early"]
+        for job_id in job_ids:
+            self._run(job_id, Outcome.SUCCEEDED)
+        self._now_ms = leap_ms
+        self.enter(DATA, c.BeginRewind(leap_ms, leap_ms), c.RewindJobs(job_ids))
+        self.enter(DATA, c.EndRewind(self.replica.states[DATA].rewind_count))
+        self.enter(DATA, *(c.DiscardJob(job_id, "a", finished=True) for job_id in job_ids))
+        self._now_ms = times_ms[2]
+        self.enter(DATA, c.BackfillSchedule("a", "early", 1, [(times_ms[0], leap_ms, "")], again=True))
 
     def _fail_with_children(self) -> None:
         """Let a parent die of its child, and redrive it before and after the child."""

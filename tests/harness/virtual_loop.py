@@ -168,12 +168,13 @@ class LoopClock:
         self._time_us = followed.time_us if isinstance(followed, VirtualLoop) else lambda: int((followed.time() - began_s) * _US)
         self._rate = rate
         self.stepped_ms = 0
+        self.slept_ms = 0  # shifts the monotonic time, as a suspension does
 
     def wall_ms(self) -> int:
         return START_MS + self._time_us() // 1_000 + self.stepped_ms
 
     def mono_ms(self) -> int:
-        return int(self._time_us() * self._rate) // 1_000
+        return int(self._time_us() * self._rate) // 1_000 + self.slept_ms
 
     async def sleep_until(self, mono_ms: int) -> None:
         while (left := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # no event signals the passing of time

@@ -30,7 +30,8 @@ from wheelsched.model.rows import (
 def discard_job(context: ApplyContext, job: JobState, actor: str) -> None:
     """Delete a finished job. A parent's children are only marked, and are deleted in steps (`fan_out.py`).
 
-    A job with an idempotency key leaves a tombstone, which rejects that key for up to 24 hours.
+    A job with an idempotency key leaves a tombstone, which rejects that key for up to 24 hours. From format 9 on, so does a schedule's run
+    that may have started early, so that the schedule passes over its occurrence.
     """
     done = context.take_done(job)
     if context.group_state.format >= 8:
@@ -40,14 +41,16 @@ def discard_job(context: ApplyContext, job: JobState, actor: str) -> None:
             context.effects.append(ParentCancelled())
     drop_attempts(context, job)
     context.forget("discard", job, done.job, actor=actor)
-    if job.fingerprint:
+    occurrence_ms = job.run.scheduled_for_ms if job.run is not None and job.run.schedule_id and job.first_started_at_ms else -1
+    may_be_early = context.group_state.format >= 9 and occurrence_ms > context.expiry_ms
+    if job.fingerprint or may_be_early:
         tombstone = replace(
             job,
             status=DISCARDED,
             version=job.version + 1,
             updated_at_ms=context.time_ms,
             finished_at_ms=context.time_ms,
-            keep_until_ms=context.latest_ms + limits.KEEP_KEYED_MS,
+            keep_until_ms=max(context.latest_ms + limits.KEEP_KEYED_MS, job.keep_until_ms if may_be_early else 0),
         )
         context.txn.put_state(job.job_id, tombstone)
         context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(FinishedJobRow(tombstone, b"")))

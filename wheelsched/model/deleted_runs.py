@@ -27,13 +27,13 @@ def note_deleted(course: Course, run: Run, definition: Callable[[], Definition])
     """Record in `course` that the job of an occurrence is being deleted. `definition` reads the schedule's definition."""
     at_ms = run.scheduled_for_ms
     if run.cause == ScheduleRunCause.BACKFILL:
-        course.deleted_backfills = _joined([*course.deleted_backfills, (min(run.from_ms + 1, at_ms), at_ms)])
+        course.deleted_backfills = join_ranges([*course.deleted_backfills, (min(run.from_ms + 1, at_ms), at_ms)])
         return
     known = deleted_range(definition(), course) if course.deleted_runs is None else course.deleted_runs
     course.deleted_runs = min([at_ms, *known]), max([at_ms, *known])
 
 
-def _joined(ranges: list[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+def join_ranges(ranges: list[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
     joined: list[tuple[int, int]] = []
     for first_ms, last_ms in sorted(ranges):
         if joined and first_ms <= joined[-1][1] + 1:

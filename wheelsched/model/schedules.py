@@ -215,6 +215,8 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     # `NextOccurrence.local` of the next occurrence, or of the one that a pause removed, and of the run in `ahead` (format 8).
     local: tuple[int, int] | None = None
     ahead_local: tuple[int, int] | None = None
+    # The periods of the runs that a wrong clock has started less than a day early, each as its first and last time (format 9).
+    covered_early: tuple[tuple[int, int], ...] = ()
 
     def note_time(self, now_ms: int) -> bool:
         """Update the schedule's progress for the passage of time up to `now_ms`, and return whether anything changed.

@@ -7,28 +7,29 @@ clock only once the node has run for as long as that step. A downtime looks like
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from wheelsched.core.clock import Clock
+from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.model.rewinds import WrongSpan
 from wheelsched.runtime.clock_history import ClockHistory
 
 STEP_MS_MAX: Final = 600_000  # Smaller steps are followed at once.
 SAVE_EVERY_MS: Final = 60_000  # After a crash, the time since the last save counts as downtime.
 STEPS_MAX: Final = 64
-# A step back corrects a leap if it leaves no more than this share, which the downtime before a boot with a wrong clock may explain.
+# A step back corrects a leap if the doubt that it leaves is no more than this share of it, which an earlier downtime may explain.
 _SHARE_LEFT_MAX: Final = 0.1
 
 
 class Leap(msgspec.Struct, frozen=True):
     """A step forward of the wall clock that has not been accepted as true.
 
-    `from_ms`: the trusted time at the leap, or 0 if the time went ahead gradually, as a virtual clock does.
+    `from_ms`: the wall time just before the leap, or 0 if the time went ahead gradually, as a virtual clock does.
     `to_ms`: the highest wall time seen under it.
-    `is_corrected`: the clock has since stepped back by about as much, and is not behind. This tells a clock that was ahead from one that is
-        an hour behind after a weekend's downtime.
+    `is_corrected`: the clock has since stepped back to about the trusted time. This tells a clock that was ahead from one that is an hour
+        behind after a weekend's downtime.
     `spans`: the errors that the clock had, once it is corrected.
     """
 
@@ -36,6 +37,17 @@ class Leap(msgspec.Struct, frozen=True):
     to_ms: int
     is_corrected: bool = False
     spans: tuple[WrongSpan, ...] = ()
+
+
+class Doubt(NamedTuple):
+    """The wall clock may be up to `size_ms` ahead, but it has made no large step since it showed `steady_from_ms`."""
+
+    size_ms: int = 0
+    steady_from_ms: int = 0
+
+    def about(self, stamp_ms: int) -> int:
+        """Return by how much the wall clock may overstate the age of a timestamp."""
+        return self.size_ms if stamp_ms < self.steady_from_ms else 0
 
 
 class _Step(msgspec.Struct):
@@ -55,6 +67,7 @@ class _Record(msgspec.Struct):
     highest_wall_ms: int = 0
     undone: Leap | None = None
     history: ClockHistory = msgspec.field(default_factory=ClockHistory)
+    stepped_to_ms: int = INSTANT_MS_MAX  # the wall time after the latest large step
 
 
 class TrustedTime:
@@ -78,7 +91,7 @@ class TrustedTime:
         self._stored_ms = stored_ms
         self._has_begun = saved is not None
         self._record = _Record(clock.wall_ms()) if saved is None else msgspec.msgpack.decode(saved, type=_Record)
-        self._mono_ms = self._saved_at_mono_ms = clock.mono_ms()
+        self._mono_ms = self._saved_at_mono_ms = self._started_at_mono_ms = clock.mono_ms()
         self._earlier_unseen_step_ms = self._record.history.unseen_step_uptime_ms
         self._is_first_reading = True
 
@@ -91,6 +104,11 @@ class TrustedTime:
         """Return the time by which to delete, which is the earlier of the trusted and the wall time. A nearly full disk does not wait."""
         now_ms = self.now_ms()
         return self._record.wall_ms if is_disk_low else min(now_ms, self._record.wall_ms)
+
+    def wall_and_doubt(self) -> tuple[int, Doubt]:
+        """Return the wall time, and how far it can be relied on for the age of a timestamp."""
+        doubt_ms = self.doubt_ms()
+        return self._record.wall_ms, Doubt(doubt_ms, self._record.stepped_to_ms) if doubt_ms > 0 else Doubt()
 
     def latest_ms(self) -> int:
         """Return the later of the trusted and the wall time. A token stops working by it, and a period of keeping counts from it."""
@@ -114,11 +132,11 @@ class TrustedTime:
 
     def leap(self) -> Leap | None:
         """Return the recorded leap. It stays across restarts and after its correction, until it is forgotten or accepted."""
-        is_behind = self.doubt_ms() < 0
+        self.doubt_ms()
         record = self._record
         if record.undone is not None and record.wall_ms < record.undone.to_ms:
-            spans = () if is_behind else record.history.spans_ahead(record.wall_ms, record.uptime_ms)
-            return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=not is_behind, spans=spans)
+            spans = record.history.spans_ahead(record.wall_ms, record.uptime_ms)
+            return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=True, spans=spans)
         from_ms = next((step.leap_from_ms for step in record.steps if step.leap_from_ms is not None), None)
         return None if from_ms is None else Leap(from_ms, record.highest_wall_ms)
 
@@ -197,16 +215,25 @@ class TrustedTime:
     def _add_step(self, size_ms: int) -> None:
         """Let a step undo the latest ones in the other direction, and wait for what is left over as for a new step."""
         record, steps = self._record, self._record.steps
-        leap_from_ms: int | None = record.wall_ms - size_ms - self._doubted_ms()
+        record.stepped_to_ms, back_ms, undone_from_ms = record.wall_ms, -size_ms, None
+        leap_from_ms: int | None = record.wall_ms - size_ms
         while steps and abs(size_ms) > STEP_MS_MAX and (steps[-1].size_ms > 0) != (size_ms > 0):
             undone = steps.pop()
             size_ms += undone.size_ms
-            if undone.leap_from_ms is not None and size_ms <= max(undone.size_ms * _SHARE_LEFT_MAX, STEP_MS_MAX):
-                record.undone = Leap(undone.leap_from_ms, max(record.highest_wall_ms, record.undone.to_ms if record.undone else 0))
+            if size_ms <= max(undone.size_ms * _SHARE_LEFT_MAX, STEP_MS_MAX):
+                undone_from_ms = undone.leap_from_ms
             if (size_ms > 0) == (undone.size_ms > 0):
                 leap_from_ms = undone.leap_from_ms
         if abs(size_ms) > STEP_MS_MAX:
             steps.append(_Step(size_ms, record.uptime_ms + abs(size_ms), leap_from_ms if size_ms > 0 else None))
+        if back_ms > 0:
+            is_corrected = 0 <= self._doubted_ms() <= max(back_ms * _SHARE_LEFT_MAX, STEP_MS_MAX)
+            to_ms = max(record.highest_wall_ms, record.undone.to_ms if record.undone else 0)
+            record.undone = Leap(undone_from_ms, to_ms) if is_corrected and undone_from_ms is not None else None
+        elif len(steps) > 1 and self._mono_ms - self._started_at_mono_ms < STEP_MS_MAX and steps[-2].size_ms > size_ms * _SHARE_LEFT_MAX:
+            # A step soon after a start may be the rest of the downtime, which a slow hardware clock has hidden. Alone, it would look like a
+            # leap that the next boot corrects, so both wait together.
+            steps[-2].accept_at_uptime_ms = max(steps[-2].accept_at_uptime_ms, steps[-1].accept_at_uptime_ms)
         if len(steps) > STEPS_MAX:
             oldest = steps.pop(0)
             steps[0].size_ms += oldest.size_ms

@@ -217,6 +217,10 @@ class ScheduleService:
                 after_ms = min(after_ms, self._timetable.pending_ms(existing, course) - 1)
             # Never recreate an occurrence that was already run or cancelled ahead of its time.
             after_ms = max(after_ms, decided_ms)
+        data_ms = self._replicas.group_state(self._group(existing.tenant, existing.name)).time_ms
+        if data_ms > now_ms + limits.CLOCK_STEP_BACK_MS_MAX:  # the clock may be behind, so these occurrences may have run
+            covered_ms = max([course.covered_ms, *(last_ms for _, last_ms in course.covered_early)])
+            after_ms = max(after_ms, min(covered_ms, data_ms))
         first = self._timetable.next_run(definition, after_ms, besides=(course.next_job, stored.next_job), used_until_ms=used_until_ms)
         return self._with_interval_start(definition, first)
 
@@ -436,7 +440,7 @@ class ScheduleService:
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
             times = [at_ms for at_ms, _, _ in stored.match(instants)]
             deleted = () if again else find_deleted(self._store, group, definition, course, times)
-            existing += sum(at_ms in deleted or self._timetable.has_job(definition, at_ms) for at_ms in times)
+            existing += sum(at_ms in deleted or self._timetable.has_job(definition, at_ms, or_tombstone=not again) for at_ms in times)
             done_ms = instants[-1][0]
             await pace(definition.tenant)
         wanted = timing.count(from_ms, until_ms) - existing

@@ -142,9 +142,11 @@ def test_a_leap_stays_recorded_across_restarts_and_after_its_correction_until_it
         pytest.param(0, [-HOUR_MS], False, id="an hour behind"),
         pytest.param(0, [-YEAR_MS], False, id="far behind"),
         pytest.param(0, [-YEAR_MS, 0, -HOUR_MS], False, id="far behind, right, and an hour behind"),
-        pytest.param(0, [HOUR_MS, 0], True, id="an hour ahead while running"),
+        pytest.param(0, [HOUR_MS, 0], False, id="an hour ahead while running is in doubt"),
+        pytest.param(0, [YEAR_MS, 0], True, id="a year ahead while running"),
+        pytest.param(0, [YEAR_MS, 0, -HOUR_MS], False, id="corrected, and then behind"),
         pytest.param(YEAR_MS, [0], True, id="a year ahead at the boot"),
-        pytest.param(YEAR_MS, [-YEAR_MS, 0], True, id="ahead, behind and right"),
+        pytest.param(YEAR_MS, [-YEAR_MS, 0], False, id="ahead, far behind and right is in doubt"),
         pytest.param(DAY_MS, [0], False, id="a day ahead at the boot is in doubt"),
     ],
 )
@@ -155,6 +157,21 @@ def test_whether_a_step_back_after_a_weekend_of_downtime_corrects_a_leap(boot_er
         assert machine.run(1_000, error_ms) == -WEEKEND_MS
     leap = machine.time.leap()
     assert (leap is not None and leap.is_corrected) == is_corrected
+
+
+def test_a_leap_after_a_downtime_begins_at_the_wall_time_and_not_at_the_trusted_time():
+    machine = Machine()
+    machine.boot(2 * HOUR_MS)
+    machine.run(HOUR_MS, YEAR_MS)
+    machine.run(1_000, 0)
+    assert machine.time.leap().from_ms == START_MS + 3 * HOUR_MS
+
+
+def test_a_clock_that_falls_behind_the_trusted_time_is_no_correction_once_it_is_believed():
+    machine = Machine()
+    machine.boot(5 * HOUR_MS)
+    machine.run(1_000, -6 * HOUR_MS)
+    assert machine.run(HOUR_MS) == -6 * HOUR_MS and machine.time.leap() is None
 
 
 def test_a_corrected_leap_has_the_errors_after_its_latest_steps_even_after_a_crash():

@@ -24,11 +24,15 @@ class RewindRequest(RequestModel, kw_only=True):
 
 
 class RewindInfo(ResponseModel, kw_only=True):
-    """How many groups were ahead of the clock, and the latest date in them. `data_at` is null if there were none."""
+    """How many groups were ahead of the clock, and the latest date in them. `data_at` is null if there were none.
+
+    `deletion_delay_s` is by how much deleting by age was late, after a downtime or a leap of the clock. A confirmation ends that too.
+    """
 
     now: Instant
     data_at: Instant | None
     groups: int
+    deletion_delay_s: float = 0
 
 
 class ClockInfo(ResponseModel, kw_only=True):

@@ -1,12 +1,12 @@
 """Decides what becomes of the runs that a wrong clock has fired.
 
 A run is deleted if its occurrence should run at its true time, which creates it again with the same id and idempotency key. Any other run
-stays, and the schedule passes over an occurrence that has a job.
+stays, and the schedule passes over an occurrence that has a job. From format 9 on, one that started less than a day early keeps its period.
 """
 
 from __future__ import annotations
 
-from wheelsched.engine.context import CANCELLED, SKIPPED, ApplyContext
+from wheelsched.engine.context import CANCELLED, DISCARDED, SKIPPED, ApplyContext
 from wheelsched.engine.discards import task_jobs
 from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.rewind.job_times import JobClock, has_started, is_fired_run
@@ -14,6 +14,7 @@ from wheelsched.engine.schedules.overlap import REPLACED_DETAIL, run_ended
 from wheelsched.engine.schedules.row_lookups import CATCH_UP, NEXT, ON_TIME, SET, schedule_of_run
 from wheelsched.engine.schedules.runs import hold_again, withdraw
 from wheelsched.model import keys
+from wheelsched.model.deleted_runs import join_ranges
 from wheelsched.model.flows import is_flow, is_parked_flow
 from wheelsched.model.idempotency import kept_for_its_occurrence
 from wheelsched.model.rewinds import RUN_AGAIN_IF_EARLY_MS, SCHEDULES
@@ -30,9 +31,13 @@ def correct_run(context: ApplyContext, job: JobState) -> JobState | None:
     if course is not None and (is_upcoming or (course.ahead is not None and course.ahead.job_id == job.job_id)):
         return None  # `RewindSchedule` replaces it
     is_early = run.cause in (ON_TIME, CATCH_UP) and run.scheduled_for_ms > rewinding.leap_ms
-    if is_early and definition is not None and course is not None and _awaits_rewind(context, job):
+    keeps_period = context.group_state.format >= 9 and has_started(job) and not _has_started_far_ahead(context, job)
+    if is_early and keeps_period and course is not None and 0 <= run.from_ms < run.scheduled_for_ms:
+        course.covered_early = join_ranges([*course.covered_early, (run.from_ms + 1, run.scheduled_for_ms)])
+        context.txn.put_course(job.tenant, run.schedule, course)
+    if is_early and definition is not None and course is not None and job.status != DISCARDED and _awaits_rewind(context, job):
         course.decided_ms = max(course.decided_ms, rewinding.from_ms)  # so that a new leader, too, sees that the schedule needs its rewind
-        if course.covered_ms > rewinding.leap_ms:
+        if course.covered_ms > rewinding.leap_ms and not keeps_period:
             course.covered_ms = min(course.covered_ms, run.from_ms)
         context.txn.put_course(definition.tenant, definition.name, course)
         if _should_run_again(context, job):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from wheelsched.engine.context import ApplyContext
+from wheelsched.core.ids import occurrence_id
+from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.engine.deleted_runs import find_deleted
+from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
@@ -72,6 +74,9 @@ def backfill(context: ApplyContext, command: BackfillSchedule) -> Reply:
     if context.group_state.format >= 8 and not command.again:
         deleted = find_deleted(context.txn, context.group, definition, course, [at_ms for at_ms, _, _ in command.instants])
     for at_ms, from_ms, nominal in command.instants:
+        job = context.txn.state(occurrence_id(definition.schedule_id, at_ms)) if command.again else None
+        if job is not None and job.status == DISCARDED:
+            forget_finished(context, context.take_done(job))  # only format 9 leaves an occurrence's tombstone
         if at_ms in deleted or has_job(context, definition.schedule_id, at_ms):
             had += 1
         elif offer_run(context, definition, course, None, at_ms, nominal, BACKFILL, from_ms=from_ms) is None:

@@ -21,10 +21,14 @@ from wheelsched.model.schedules import Course, Definition, Run, ScheduleRunCause
 def uncovered_from_ms(course: Course, at_ms: int) -> int:
     """Return the start of the data interval (the period that a run is meant to process) for the occurrence at `at_ms`.
 
-    That is normally where the previous run's interval ended. If a later occurrence was run early, return `at_ms`, which makes the interval
-    empty.
+    That is normally where the previous run's interval ended. If a run that started early has covered the occurrence, return `at_ms`, which
+    makes the interval empty.
     """
-    return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
+    from_ms = course.covered_ms if course.covered_ms >= 0 else course.first_from_ms
+    for first_ms, last_ms in course.covered_early:
+        if first_ms <= at_ms:
+            from_ms = max(from_ms, last_ms)
+    return min(from_ms, at_ms)
 
 
 def assign_interval(course: Course, run: Run) -> Run:

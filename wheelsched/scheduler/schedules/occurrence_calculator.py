@@ -27,6 +27,7 @@ from wheelsched.model.schedules import (
     ScheduleRunPhase,
     SkipReason,
 )
+from wheelsched.model.states import Status
 from wheelsched.scheduler.schedules.zone_shifts import nearest_occurrence_ms, shifted_pending_ms
 from wheelsched.store import Store
 
@@ -229,11 +230,12 @@ class OccurrenceCalculator:
         zone = self.zone(definition)
         return zone is not None and zone.digest != course.zone_digest
 
-    def has_job(self, definition: Definition, at_ms: int, besides: Collection[bytes] = ()) -> bool:
+    def has_job(self, definition: Definition, at_ms: int, besides: Collection[bytes] = (), *, or_tombstone: bool = True) -> bool:
         """Return whether the occurrence at `at_ms` already has a job, other than one whose id is in `besides`."""
         job_id = occurrence_id(definition.schedule_id, at_ms)
         key = keys.state_key(group_of(job_id, self._group_count), job_id)
-        return job_id not in besides and self._store.get(keys.STATE, key) is not None
+        row = None if job_id in besides else self._store.get(keys.STATE, key)
+        return row is not None and (or_tombstone or decode_state(row).status != Status.DISCARDED)
 
     def read(self, group: int, tenant: str, name: str) -> tuple[Definition, Course] | None:
         """Return a schedule's stored definition and progress (`Course`), or None if the schedule does not exist."""

@@ -43,6 +43,10 @@ class ExpiryReader:
         first = self._store.scan(keys.SCHEDULES, expiry_key(group, from_ms), expiry_key(group, _NEVER_MS), 1)
         # The bound advances only to an entry that exists, because the caller may fail to delete the ones that follow.
         self._first_ms[group] = from_ms = parse_expiry_key(first[0][0])[0] if first else _NEVER_MS
+        yield from self.between(group, from_ms, now_ms, slice_size)
+
+    def between(self, group: int, from_ms: int, now_ms: int, slice_size: int) -> Iterator[tuple[Entries, list[JobState]]]:
+        """Like `due`, but only from `from_ms` on."""
         start, end = expiry_key(group, from_ms), expiry_key(group, now_ms + 1)
         while start < end and group in self._first_ms and (rows := self._store.scan(keys.SCHEDULES, start, end, slice_size)):
             entries = tuple(parse_expiry_key(key) for key, _ in rows)

@@ -36,6 +36,7 @@ def plan_schedule(
         rewinding.leap_ms,
         clock.true_ms(definition.updated_at_ms),
         _deleted_until_ms(rewinding, course),
+        course.covered_ms if course.covered_ms <= rewinding.to_ms else 0,  # after a crash or a restore, the leap is dated too early
         *(row.to_ms for _, row in skips if row.to_ms <= rewinding.to_ms),
     )
     after_ms, timing = min(settled_ms, course.decided_ms), timetable.timing(definition)

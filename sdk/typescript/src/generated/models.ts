@@ -1930,13 +1930,17 @@ export interface RetryOutput {
   jitter?: boolean;
 }
 
-/** How many groups were ahead of the clock, and the latest date in them. `dataAt` is null if there were none. */
+/**
+ * How many groups were ahead of the clock, and the latest date in them. `dataAt` is null if there were none. `deletionDelayS` is by
+ * how much deleting by age was late, after a downtime or a leap of the clock. A confirmation ends that too.
+ */
 export interface RewindInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   now: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   dataAt: string | null;
   groups: number;
+  deletionDelayS?: number;
 }
 
 /** With `dryRun`, the response only says what would be rewound. */
