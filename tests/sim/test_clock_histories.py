@@ -36,6 +36,7 @@ class History:
         self.retention_ms = HOUR_MS
         self.due_ms = {}  # by id, for the jobs that were created under a right clock
         self.finished_ms = {}  # by id, for the jobs that must stay for their retention
+        self.finished_ahead = set()
         self.runs = []
         self.run_ids = []
 
@@ -47,6 +48,10 @@ class History:
         print(f"{step.__name__}{arguments}")
         retention_ms = self.retention_ms
         await step(*arguments)
+        if self.error_ms < 0:  # After a long downtime, such a clock can pass for the corrected one, and a rewind then dates jobs by it.
+            self.finished_ms = {job_id: at_ms for job_id, at_ms in self.finished_ms.items() if job_id not in self.finished_ahead}
+        elif not self.error_ms and not any(node.face.describe_data_ahead() for node in self.site.cluster.up()):
+            self.finished_ahead.clear()
         await self.work()
         await self.check_retention(min(retention_ms, self.retention_ms))
 
@@ -137,6 +142,8 @@ class History:
             # A clock that is behind dates a job too early, and a rewind deletes a run that started a day early.
             if self.error_ms >= 0 and not (job.get("scheduled_for") and self.runs[-1].early_ms >= DAY_MS - MINUTE_MS):
                 self.finished_ms[job_id] = now_ms - MINUTE_MS
+                if self.error_ms:
+                    self.finished_ahead.add(job_id)
         runs = sorted((run for run in self.runs if run.early_ms < DAY_MS - MINUTE_MS), key=lambda run: run.to_ms)
         for earlier, later in combinations(runs, 2):
             assert earlier.to_ms < later.to_ms, f"an occurrence ran twice: {earlier}, {later}"
