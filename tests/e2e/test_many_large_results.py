@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -66,9 +67,12 @@ def test_every_result_is_stored_across_a_sigterm_and_memory_follows_the_slots(ur
             for _ in range(worker_count):
                 logs.append(tmp_path / f"worker-{len(logs)}.log")
                 log = stack.enter_context(logs[-1].open("w"))
-                command = [sys.executable, "-c", WORKER, str(slots), str(work_s), *urls]
+                command = [sys.executable, "-u", "-c", WORKER, str(slots), str(work_s), *urls]
                 workers.append(worker := stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)))
                 stack.callback(worker.kill)
+            while not all("worker_started" in log.read_text() for log in logs):  # Before that, a signal would kill a worker.
+                assert all(worker.poll() is None for worker in workers)
+                time.sleep(0.05)
             for job in jobs:
                 assert client.jobs.wait(job, timeout_s=300).result == str(job.payload % 10) * RESULT_BYTES
             for worker in workers:
