@@ -72,7 +72,7 @@ def test_the_previous_charts_values_render_the_same_pods(tmp_path):
     values = EVERYTHING | {"image": {"tag": "pinned"}}
     before, after = (list(yaml.safe_load_all(helm("template", "a", *WITH_HOOKS, values=values, chart=each))) for each in (previous, reused))
     (old,), (new,) = check_pod(before)["containers"], check_pod(after)["containers"]
-    old |= {"command": new["command"], "args": ["--overdue", "1h", *old["args"]]}
+    old["command"] = new["command"]
     for kind in ("ConfigMap", "StatefulSet", "Deployment", "CronJob"):
         assert the(kind, after) == the(kind, before)
 
