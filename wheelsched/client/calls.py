@@ -187,6 +187,11 @@ def _without_overtakers(again: list[int], results: Sequence[object], order_keys:
     return [index for index in again if index < first_left.get(order_keys[index], len(results))]
 
 
+def job_change(if_version: int | None = None) -> dict[str, Any]:
+    """Return the options for a change of a job. The job remembers the key of its latest change, so that a retry changes nothing."""
+    return {"headers": {"Idempotency-Key": new_key(""), **at_version(if_version).get("headers", {})}, "may_conflict": True}
+
+
 def at_version(version: int | None) -> dict[str, Any]:
     """Return the options for a conditional update. It is not retried after an unknown outcome, because the version may have changed."""
     return {} if version is None else {"headers": {"If-Match": f'"v{version}"'}, "repeat": Repeat.REFUSED}

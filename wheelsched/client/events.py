@@ -12,6 +12,7 @@ from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
+from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas.enums import EventTypeName
 
 # Less than proxies let a connection be silent.
@@ -153,7 +154,7 @@ class Sinks:
 
     async def delete(self, name: str) -> None:
         """Delete the sink `name`. Raises `NotFound` if there is no such sink."""
-        await self._calls.transport.call("DELETE", _path(name))
+        await self._calls.transport.call("DELETE", _path(name), echo=NotFound)
 
 
 def _names(names: Sequence[str]) -> tuple[str, ...]:

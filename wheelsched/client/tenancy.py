@@ -233,7 +233,7 @@ class Tenants:
         """Delete the tenant `name`. It loses access at once, and its data is deleted in the background. After that, `get` raises
         `NotFound`.
         """
-        return await self._calls.ask("DELETE", _path(name), Tenant)
+        return await self._calls.ask("DELETE", _path(name), Tenant, may_conflict=True)
 
 
 def _path(name: str) -> str:

@@ -79,6 +79,7 @@ _CODE_BY_STATUS: Final = {
     504: OutcomeUnknown.code,
 }
 _SUCCESS_STATUSES: Final = frozenset(range(200, 300))
+_CONFLICT_STATUSES: Final = (404, 409, 412)
 READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
 
@@ -278,6 +279,7 @@ class Transport(ABC):
         timeout_s: float | None = None,
         is_claim: bool = False,
         echo: type[WheelschedError] | None = None,
+        may_conflict: bool = False,
         failed: WheelschedError | None = None,
         until_s: float = math.inf,
         first_try_s: float = math.inf,
@@ -294,6 +296,8 @@ class Transport(ABC):
             path: The path, already escaped.
             echo: The error with which the server rejects a duplicate, such as a second release of a lease. After a try with an unknown
                 outcome, this error counts as a success with an empty body.
+            may_conflict: The request's own effect may make the server reject a duplicate. After a try with an unknown outcome, a 404,
+                409 or 412 is then raised as `OutcomeUnknown`.
             failed: The error of a first try that was already made as part of a batch. Retrying continues from there.
             until_s: A deadline on the monotonic clock that covers all tries and the pauses between them.
             first_try_s: A shorter timeout for the first try, which doubles with each further one.
@@ -333,6 +337,8 @@ class Transport(ABC):
                     continue
                 if unknown is not None and echo is not None and isinstance(error, echo):
                     return Answer(error.status, b"", after_unknown=True)
+                if unknown is not None and may_conflict and error.status in _CONFLICT_STATUSES:
+                    raise OutcomeUnknown(f"{unknown.detail}; then: {error.detail}") from error
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
                 first_try_s *= 2

@@ -20,7 +20,7 @@ import { checkOptionNames } from "./known-options.js";
 import { lacksResultBlob, withResult } from "./large-results.js";
 import { performance } from "./real-time.js";
 import { SiblingReads } from "./sibling-reads.js";
-import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
+import { type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]);
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
@@ -270,7 +270,7 @@ export class Jobs<Payloads = AnyPayloads> {
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
     checkOptionNames("jobs.update", options, { ifVersion: true });
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
-    return this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
+    return this.#transport.json<Job>("PATCH", pathOf(job), { body, ...this.#transport.jobChange(options.ifVersion) });
   }
 
   /**
@@ -280,7 +280,7 @@ export class Jobs<Payloads = AnyPayloads> {
    */
   async cancel(job: JobRef, options: { ifNotStarted?: boolean | undefined } = {}): Promise<Job> {
     // The node rejects an unknown option, so a misspelt one cancels nothing.
-    return this.#transport.json("DELETE", pathOf(job), { query: options });
+    return this.#transport.json("DELETE", pathOf(job), { query: options, mayConflict: !options?.ifNotStarted });
   }
 
   /** Cancels the unfinished jobs that have a key, and returns how many there were. */
@@ -309,17 +309,17 @@ export class Jobs<Payloads = AnyPayloads> {
 
   /** Makes a SCHEDULED or RETRYING job due now. */
   async run(job: JobRef): Promise<Job> {
-    return this.#transport.json("POST", `${pathOf(job)}:run`);
+    return this.#transport.json("POST", `${pathOf(job)}:run`, this.#transport.jobChange());
   }
 
   /** Runs a DEAD job again. */
   async redrive(job: JobRef): Promise<Job> {
-    return this.#transport.json("POST", `${pathOf(job)}:redrive`, { repeat: "if-rejected" });
+    return this.#transport.json("POST", `${pathOf(job)}:redrive`, this.#transport.jobChange());
   }
 
   /** Reruns tasks of a flow. The default is every task that did not succeed. */
   async clear(flow: JobRef, options: api.FlowClear = {}): Promise<Job> {
-    return this.#transport.json("POST", `${pathOf(flow)}:clear`, { body: encode(options), repeat: "if-rejected" });
+    return this.#transport.json("POST", `${pathOf(flow)}:clear`, { body: encode(options), ...this.#transport.jobChange() });
   }
 
   /** Permanently deletes a DEAD job, or with `finished` any job that has finished. */

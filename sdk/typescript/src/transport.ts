@@ -29,6 +29,7 @@ const TRY_MS_MIN = 50;
 const TOKEN_RENEWALS_MAX = 10;
 // A node accepts 8 blob uploads at once, from all of its clients together.
 export const UPLOADS_MAX = 4;
+const CONFLICT_STATUSES = [404, 409, 412];
 const PLACE = /^[0-9a-f]{16}$/;
 // A place is used for this long. The tenant may get `max_due_per_minute` meanwhile, and its jobs must then spread over all groups.
 const PLACE_KEPT_MS = 60_000;
@@ -76,6 +77,8 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
   /** The code with which the server rejects a request that it has already carried out. After a lost response, that counts as success. */
   alreadyDone?: Problem["code"] | undefined;
+  /** The request's own effect may make the server reject a duplicate. After a lost response, a 404, 409 or 412 is an unknown outcome. */
+  mayConflict?: boolean | undefined;
 }
 
 export interface CallResponse extends HttpResponse {
@@ -182,6 +185,11 @@ export class Transport {
     return { "idempotency-key": key === undefined ? RETRY_KEY_PREFIX + randomUUID() : checkKey(key) };
   }
 
+  /** Returns the options for a change of a job. The job remembers the key of its latest change, so that a retry changes nothing. */
+  jobChange(ifVersion?: number): CallOptions {
+    return { headers: { ...this.onceHeaders(), ...atVersion(ifVersion).headers }, mayConflict: true };
+  }
+
   /** Remembers the place in the response to a create. A response without one withdraws it. */
   notePlace(response: HttpResponse): void {
     const place = String(response.headers["wheelsched-place"]);
@@ -227,6 +235,9 @@ export class Transport {
           continue;
         }
         if (unknown && error.code === options.alreadyDone) return { status: 204, headers: {}, body: Buffer.alloc(0), url: address.url };
+        if (unknown && options.mayConflict && CONFLICT_STATUSES.includes(error.status)) {
+          throw new OutcomeUnknownError(`${unknown.message}; then: ${error.message}`, { cause: error });
+        }
         if (error instanceof OutcomeUnknownError) unknown = error;
         if (!deadline?.outlasts(error)) countedTries++;
         // One node's trouble says nothing about the next, which is therefore tried at once.

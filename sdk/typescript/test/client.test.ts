@@ -149,7 +149,7 @@ test("a write is never reported as unavailable after a try whose outcome is unkn
 test("a request that is not idempotent is repeated only if nothing was accepted", async (t) => {
   const replies: Reply[] = [problem(503, "unavailable"), { status: 503, body: "<html>a proxy</html>" }];
   const node = await fakeNode(t, () => replies.shift() ?? { body: {} });
-  await assert.rejects(clientOf(t, node.url).jobs.redrive("job_1"), sdk.OutcomeUnknownError);
+  await assert.rejects(clientOf(t, node.url).jobs.cancelByKey("q", "k"), sdk.OutcomeUnknownError);
   assert.equal(node.requests.length, 2);
 });
 

@@ -36,11 +36,11 @@ def header_key(request: Request) -> str:
     return checked_header_key(request.headers.get("Idempotency-Key"))
 
 
-def keyed_dedup_id(request: Request) -> int:
-    """Return a `dedup_id` that is the same for all requests with this `Idempotency-Key` and body, or 0 if there is no key."""
+def keyed_dedup_id(request: Request, operation: str = "") -> int:
+    """Return a `dedup_id` that is the same for all requests with this `Idempotency-Key`, body and `operation`, or 0 if there is no key."""
     if not (key := header_key(request)):
         return 0
-    digest = hashlib.blake2b(key.encode() + b"\0" + request.body, digest_size=8, person=b"ws-dedup-id").digest()
+    digest = hashlib.blake2b(key.encode() + b"\0" + request.body + operation.encode(), digest_size=8, person=b"ws-dedup-id").digest()
     return int.from_bytes(digest) >> 1 or 1
 
 
