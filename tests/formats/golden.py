@@ -166,6 +166,9 @@ class Writer:
             self._rewind()
         if self._format > 8:
             self._keep_slightly_early_runs()
+        if self._format > 8:
+            self._redrive_parents()
+            self._change_a_timing()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -313,6 +316,27 @@ class Writer:
         self._run(children[0], Outcome.SUCCEEDED)
         self._run(parent, Outcome.RETRYABLE_FAILURE, 50_000)
         self.enter(DATA, c.Redrive(children[1], "a"))
+
+    def _redrive_parents(self) -> None:
+        """Redrive a parent whose dead child is beyond the first step, and then run it without that child."""
+        spec = encode_spec(JobSpec(needs_child_success=True))
+        parent = self._create_in_fan_out(close_within_ms=MINUTE_MS, spec=spec)
+        *others, last = [self._create_in_fan_out(parent) for _ in range(101)]
+        self.enter(DATA, c.CloseParent(parent, "a"), c.Fire(self._now_ms), c.Claim([(child, 0) for child in others], 45_000, "w"))
+        running = [job for job in self._jobs(Status.RUNNING) if job.job_id in others]
+        self.enter(DATA, *(c.Complete(job.job_id, job.attempt, job.fencing, Outcome.SUCCEEDED, 0) for job in running))
+        for redrive in (c.Redrive, c.RedriveRegardless):
+            self._run(last, Outcome.FATAL_FAILURE)
+            self.enter(
+                DATA, c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._jobs(Status.SCHEDULED) if job.job_id == parent])
+            )
+            self.enter(DATA, redrive(parent, "a"))
+            self.enter(DATA, c.CancelChildren(b"", 100))
+
+    def _change_a_timing(self) -> None:
+        for every_ms in (MINUTE_MS, DAY_MS):
+            definition = Definition(b"t" * 16, "a", "retimed", "q", every_ms=every_ms, spec=encode_spec(JobSpec()))
+            self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence(self._now_ms + every_ms)))
 
     def _abandon_children(self) -> None:
         """Let an inner parent miss its close deadline, and cancel first such a parent and then the outer one."""

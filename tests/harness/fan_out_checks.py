@@ -40,5 +40,6 @@ def check_fan_out_index(
         # Children may be deleted once their parent has finished, which a redriven parent did before.
         may_lack_children = is_final(parent) or parent.job_id in redriven
         assert found <= Counter(counts) if may_lack_children else found == Counter(counts), (parent, counts, found)
-        assert not fan_out.is_closed_parent(parent) or counts["unfinished"], f"a closed parent waits for no child: {parent}"
+        is_redriving = fan_out.redrive_key(group_of(parent.job_id, group_count), parent.job_id) in schedule_rows
+        assert not fan_out.is_closed_parent(parent) or counts["unfinished"] or is_redriving, f"a closed parent waits for no child: {parent}"
         assert not fan_out.is_waiting_parent(parent) or parent.held, parent

@@ -66,7 +66,7 @@ class RulesStory:
 
     def play(self, step_count: int) -> None:
         weights = {self.create: 4, self.fan_out: 0.7, self.claim: 6, self.end_attempt: 4, self.set_defaults: 1}
-        weights |= {self.run_now: 1, self.cancel: 0.5, self.discard: 1.5}
+        weights |= {self.run_now: 1, self.cancel: 0.5, self.discard: 1.5, self.redrive_parent: 1.5 * self.has_switched}
         for _ in range(step_count):
             self.rng.choices(list(weights), list(weights.values()))[0]()
             self._settle()
@@ -79,6 +79,10 @@ class RulesStory:
         assert {job.status for job in self.jobs} == STORED_STATUSES
         self.group.do(c.RaiseFormat(8))
         self.has_switched = True
+        self._settle()
+
+    def switch_to_format_9(self) -> None:
+        self.group.do(c.RaiseFormat(9))
         self._settle()
 
     def _create_in_status(self, status: Status) -> None:
@@ -215,6 +219,23 @@ class RulesStory:
         if (job := self._pick(S.SCHEDULED, S.RETRYING)) and not job.waits_for_children:
             must(self.group.do(c.RunNow(job.job_id, "acme")))
             job.status = S.QUEUED
+
+    def redrive_parent(self) -> None:
+        parents = [job for job in self.jobs if job.status is S.DEAD and any(child.status is not S.SUCCEEDED for child in job.children)]
+        if not (parents := [job for job in parents if job.needs_success]):
+            return
+        parent, is_format_9 = self.rng.choice(parents), self.group.state.format >= 9
+        regardless = is_format_9 and self.rng.random() < 0.3
+        reply = self.group.do((c.RedriveRegardless if regardless else c.Redrive)(parent.job_id, "acme"))
+        is_rejected = not is_format_9 or (not regardless and any(child.status is S.CANCELLED for child in parent.children))
+        assert reply.refusal == "parent-unfinished" * is_rejected
+        if is_rejected:
+            return
+        parent.status, parent.waits_for_children, parent.needs_success = S.SCHEDULED, True, not regardless
+        self.reached["a parent is told to run regardless" if regardless else "a parent takes its dead children along"] += 1
+        for child in parent.children:
+            if child.status is S.DEAD and not regardless:
+                child.status, child.attempt = S.QUEUED, 0
 
     def cancel(self) -> None:
         if (job := self._pick(*WAITING, S.RUNNING)) and not job.children:

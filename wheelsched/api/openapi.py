@@ -43,6 +43,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "BatchJob": {"queue": "mail", "idempotency_key": "invoice-1"},
     "JobPatch": {"run_at": "2026-11-05T03:34:12Z"},
     "FlowTask": {"after": ["rollup"], "retry": {"max_attempts": 3}},
+    "JobRedrive": {"when": "ended"},
     "FlowClear": {"tasks": ["invoices"], "following": True},
     "Nothing": {},
     "ClaimRequest": {"max": 10, "lease_s": 45, "wait_s": 20, "worker": "host-7"},

@@ -11,7 +11,7 @@ from wheelsched.model import audit, keys
 from wheelsched.model.bulk import TALLY_KEPT_MS, BulkTally, decode_tally, encode_tally, tally_key
 from wheelsched.model.commands import Cancel, ChangeSelected, DiscardJob, Redrive, RedriveInOrder, Reply, RunNow
 from wheelsched.model.effects import Effect, JobsChanged, ParentCancelled
-from wheelsched.model.fan_out import cancellation_key
+from wheelsched.model.fan_out import cancellation_key, redrive_key
 from wheelsched.model.rows import JobState
 
 _CAUSES: Final = {Cancel: "cancel", RunNow: "run", Redrive: "redrive", RedriveInOrder: "redrive", DiscardJob: "discard"}
@@ -62,9 +62,8 @@ def _count(context: ApplyContext, command: ChangeSelected, job: JobState, effect
 def _count_deferred(context: ApplyContext, tally: BulkTally, job: JobState, effects: list[Effect]) -> None:
     """Note if `job` is a parent whose descendants have not all been visited yet."""
     parent_count = sum(isinstance(effect, ParentCancelled) for effect in effects)
-    if parent_count > 1 or (
-        parent_count and context.txn.get(keys.SCHEDULES, cancellation_key(context.group, job.job_id, job.serial)) is not None
-    ):
+    pending = cancellation_key(context.group, job.job_id, job.serial), redrive_key(context.group, job.job_id)
+    if parent_count > 1 or (parent_count and any(context.txn.get(keys.SCHEDULES, key) is not None for key in pending)):
         tally.deferred += 1
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 from wheelsched.engine.transaction import StateReader, Transaction
 from wheelsched.model import keys
-from wheelsched.model.deleted_runs import deleted_among, note_deleted
+from wheelsched.model.deleted_runs import deleted_among, note_deleted, unproven_until_ms
 from wheelsched.model.rows import JobState, decode_definition, decode_skip
 from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, ScheduleRunCause, SkipRow
 
@@ -37,9 +38,14 @@ def on_delete(txn: Transaction, job: JobState) -> None:
 
 def find_deleted(rows: StateReader | Transaction, group: int, definition: Definition, course: Course, times: Sequence[int]) -> set[int]:
     """Return those of a schedule's occurrences `times` that have had a job, if they have none now."""
+    return deleted_among(definition, course, times, partial(_skips, rows, group, definition))
 
-    def skips() -> Iterator[SkipRow]:
-        prefix = keys.skips_prefix(group, definition.schedule_id)
-        return (decode_skip(row) for _, row in rows.scan(keys.SCHEDULES, prefix, keys.prefix_end(prefix), SKIP_ROWS_MAX))
 
-    return deleted_among(definition, course, times, skips)
+def find_unproven_until_ms(rows: StateReader, group: int, definition: Definition, course: Course) -> int:
+    """Return the time up to which `find_deleted` may also return occurrences that never had a job."""
+    return unproven_until_ms(definition, course, partial(_skips, rows, group, definition))
+
+
+def _skips(rows: StateReader | Transaction, group: int, definition: Definition) -> Iterator[SkipRow]:
+    prefix = keys.skips_prefix(group, definition.schedule_id)
+    return (decode_skip(row) for _, row in rows.scan(keys.SCHEDULES, prefix, keys.prefix_end(prefix), SKIP_ROWS_MAX))

@@ -1,7 +1,7 @@
 """The rules that take a parent from open to closed to due, and that cancel or discard its children in bounded steps.
 
-`fan_out_create.py` creates parents and children, and `fan_out_index.py` counts the children. The rules in `jobs.py` call this module
-wherever a parent differs from other jobs.
+`fan_out_create.py` creates parents and children, `fan_out_index.py` counts the children, and `fan_out_redrive.py` redrives them. The rules
+in `jobs.py` call this module wherever a parent differs from other jobs.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from wheelsched.engine import key_order, schedules
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyContext, finished, not_found, placed
 from wheelsched.engine.discards import discard_job
-from wheelsched.engine.fan_out_index import counts_of, is_cancelled, note_nested_parent, parent_row, request_late_discard
-from wheelsched.engine.fan_out_moves import at_stage, failed_children, make_dead, move
+from wheelsched.engine.fan_out_index import counts_of, is_cancelled, must_wait, note_nested_parent, parent_row, request_late_discard
+from wheelsched.engine.fan_out_moves import RUN_REGARDLESS, at_stage, failed_children, make_dead, move, needs_child_success
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
 from wheelsched.model import fan_out, keys
-from wheelsched.model.commands import CancelChildren, CloseParent, CreateInFanOut, Reply
+from wheelsched.model.commands import CloseParent, CreateInFanOut, Reply
 from wheelsched.model.effects import ParentCancelled
 from wheelsched.model.fan_out import CLOSED, OPEN, RELEASED, is_closed_parent, is_open_parent, is_waiting_parent, link_of, with_link
-from wheelsched.model.rows import SCHEDULER, JobState, decode_spec, is_final, split_job
+from wheelsched.model.rows import SCHEDULER, JobState, decode_spec, encode_spec, is_final, split_job
 from wheelsched.model.schedules import FanOutLink
 
 
@@ -61,7 +61,7 @@ def close(context: ApplyContext, command: CloseParent) -> Reply:
     if is_final(before):
         return finished(before, "closed")
     after = replace(at_stage(before, CLOSED), fire_at_ms=max(before.run_at_ms, context.stamp_ms))
-    if not counts_of(context.txn, before).unfinished:
+    if not must_wait(context.txn, before):
         after = _released(context, before, after)
     return Reply(state=move(context, "close", before, after, command.actor))
 
@@ -82,10 +82,14 @@ def child_ended(context: ApplyContext, child: JobState) -> None:
     if row is not None and row.serial < child.serial and child.status == SUCCEEDED and context.group_state.format >= 4:
         parent = context.txn.state(parent_id)
         drop_checkpoint(context, parent if parent is not None and parent.fencing else None)
-    if row is None or row.counts.unfinished:
-        return
+    if row is not None and not row.counts.unfinished:
+        release_if_ready(context, parent_id)
+
+
+def release_if_ready(context: ApplyContext, parent_id: bytes) -> None:
+    """Make a closed parent due if it has nothing left to wait for."""
     parent = context.txn.state(parent_id)
-    if parent is not None and is_closed_parent(parent):
+    if parent is not None and is_closed_parent(parent) and not must_wait(context.txn, parent):
         move(context, "children_finished", parent, _released(context, parent, parent), SCHEDULER)
 
 
@@ -134,17 +138,29 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
     stage = link_of(state).stage
     if stage == OPEN:
         return _opened(context, state)
-    if stage and counts_of(context.txn, state).unfinished:
+    if stage and must_wait(context.txn, state):
         return replace(at_stage(state, CLOSED), held=True)
     return state
 
 
-def refuse_redrive(context: ApplyContext, job: JobState) -> Reply | None:
-    """Return a rejection if a DEAD job is a closed parent that would die of its children again. Otherwise return None."""
-    if link_of(job).stage == OPEN or not (failed := failed_children(context, job)):
-        return None
-    remedy = 'redrive the dead ones first, or create the fan-out again; a parent with when "ended" runs regardless'
-    return Reply("parent-unfinished", f"{format_job_id(job.job_id)} cannot run, because {failed}; {remedy}", job)
+def prepare_redrive(context: ApplyContext, parent: JobState, actor: str) -> Reply | None:
+    """Have a DEAD parent's dead children redriven if it needs them. Return a rejection instead if it would die of its children again."""
+    counts, takes_children = counts_of(context.txn, parent), context.group_state.format >= 9
+    is_repairable = takes_children and not (counts.cancelled or counts.skipped)
+    if link_of(parent).stage != OPEN and not is_repairable and (failed := failed_children(context, parent)):
+        remedy = RUN_REGARDLESS if takes_children else "redrive the dead ones first, or create the fan-out again"
+        return Reply("parent-unfinished", f"{format_job_id(parent.job_id)} cannot run, because {failed}; {remedy}", parent)
+    if takes_children and counts.dead and needs_child_success(context, parent):
+        row = fan_out.ChildCancellationRow(parent.serial, context.last_serial(parent), actor, cancels=False)
+        context.txn.put(keys.SCHEDULES, fan_out.redrive_key(context.group, parent.job_id), fan_out.encode(row))
+        context.effects.append(ParentCancelled())
+    return None
+
+
+def stop_needing_success(context: ApplyContext, parent: JobState) -> bytes:
+    """End any redrive of a DEAD parent's children, and return its encoded spec with `when: "ended"`."""
+    context.txn.delete(keys.SCHEDULES, fan_out.redrive_key(context.group, parent.job_id))
+    return encode_spec(replace(decode_spec(split_job(context.done_row(parent).job)[0]), needs_child_success=False))
 
 
 def refuse_run_now(parent: JobState) -> Reply:
@@ -188,28 +204,10 @@ def cancel_first_children(context: ApplyContext, parent: JobState) -> None:
     if link_of(parent).stage:
         key = fan_out.cancellation_key(context.group, parent.job_id, parent.serial)
         if (row := context.txn.get(keys.SCHEDULES, key)) is not None:
-            _cancel_children(context, key, row, limits.CHILDREN_CANCELLED_AT_ONCE)
+            cancel_next_children(context, key, row, limits.CHILDREN_CANCELLED_AT_ONCE)
 
 
-@rule(CancelChildren)
-def cancel_children(context: ApplyContext, command: CancelChildren) -> Reply:
-    """Take the next step of cancelling children, beginning with the first cancelled parent after `command.after`.
-
-    The reply's `cursor` is the `after` for the next command, so that the parents take turns.
-    """
-    prefix = fan_out.cancellations_prefix(context.group)
-    start, cursor, work_left = prefix + command.after + b"\0", b"", command.limit
-    while work_left > 0:
-        rows = context.txn.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), 1)
-        if not rows:
-            return Reply()
-        ((key, row),) = rows
-        work_left -= _cancel_children(context, key, row, work_left)
-        start, cursor = key + b"\0", key[len(prefix) :]
-    return Reply(cursor=cursor)
-
-
-def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: int) -> int:
+def cancel_next_children(context: ApplyContext, key: bytes, row: bytes, work_max: int) -> int:
     """Cancel the unfinished ones among a parent's next children, and return the work done, in jobs visited.
 
     A child that is a parent itself only gets its own cancellation row, so the depth of the tree does not matter. From format 4 it gets

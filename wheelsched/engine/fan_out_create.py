@@ -11,7 +11,7 @@ from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateBackdated, CreateInFanOut, Reply
 from wheelsched.model.fan_out import is_waiting_parent, link_of
-from wheelsched.model.rows import decode_spec, is_final
+from wheelsched.model.rows import JobState, decode_spec, is_final
 
 
 @rule(CreateBackdated)
@@ -24,11 +24,23 @@ def create_in_fan_out(context: ApplyContext, command: CreateInFanOut) -> Reply:
     if command.parent:
         existing = context.txn.state(command.job_id) if command.fingerprint else None
         is_repeat = existing is not None and jobs.holds_idempotency_key(context, existing)
-        if not is_repeat and (refusal := _refuse_child(context, command)) is not None:
+        if (refusal := _refuse_repeat(context, command, existing) if is_repeat else _refuse_child(context, command)) is not None:
             return refusal
     if command.job_key:
         return job_keys.create_with_key(context, command)
     return jobs.create_flow(context, command) if decode_spec(command.spec).graph else jobs.create(context, command)
+
+
+def _refuse_repeat(context: ApplyContext, command: CreateInFanOut, child: JobState | None) -> Reply | None:
+    """Reject the key of a child whose parent was deleted and created again, because the new parent would run without that child.
+
+    A repeat writes nothing whatever its reply is, so this holds in every format.
+    """
+    parent = context.find(command.parent, command.tenant)
+    if parent is None or child is None or parent.serial < child.serial:
+        return None
+    made = f"{format_job_id(child.job_id)} was created with this Idempotency-Key for an earlier parent, which had the same key as this one"
+    return Reply("job-finished", f"{made}; use a new key for the parent or for the child")
 
 
 def _refuse_child(context: ApplyContext, command: CreateInFanOut) -> Reply | None:

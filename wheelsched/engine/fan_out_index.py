@@ -33,6 +33,11 @@ def counts_of(txn: Transaction, parent: JobState) -> ChildCounts:
     return row.counts
 
 
+def must_wait(txn: Transaction, parent: JobState) -> bool:
+    """Return whether a parent has a child that is unfinished, or that its redrive may have yet to reach."""
+    return bool(counts_of(txn, parent).unfinished) or txn.get(keys.SCHEDULES, fan_out.redrive_key(txn.group, parent.job_id)) is not None
+
+
 def on_change(txn: Transaction, before: JobState | None, after: JobState) -> None:
     """Record that a parent or a child was created (`before` is None), or has changed."""
     link = link_of(after)

@@ -16,7 +16,7 @@ from wheelsched.model import commands as c
 RECOGNISED: Final = frozenset(
     {
         *(c.PutQueue, c.PauseQueue, c.DropQueue, c.PauseSchedule, c.DropSchedule, c.PutSink, c.DropSink, c.PutTenant, c.DropTenant),
-        *(c.Redrive, c.RedriveInOrder, c.ClearTasks, c.DiscardJob),
+        *(c.Redrive, c.RedriveInOrder, c.RedriveRegardless, c.ClearTasks, c.DiscardJob),
     }
 )
 

@@ -16,6 +16,7 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     events,
     fan_out,
     fan_out_create,
+    fan_out_redrive,
     fast_path,
     flow_rerun,
     flows,

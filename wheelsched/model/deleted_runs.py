@@ -2,6 +2,8 @@
 
 Every occurrence that the schedule has reached has a job, had one, or is in a `SkipRow`. So one range in its `Course` covers the deleted
 runs, and the skip rows are the exceptions. A backfill can create runs anywhere, so those have exact ranges of their own.
+
+A range holds only for the timing under which its runs were made. `unproven_until_ms` says where it may include occurrences that never ran.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from wheelsched.model.schedules import Course, Definition, Run, ScheduleRunCause, SkipRow
+from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, Run, ScheduleRunCause, SkipRow
 
 # Beyond this many separate ranges of backfilled runs, the two nearest are joined. The occurrences between them then count as deleted.
 BACKFILL_RANGES_MAX: Final = 32
@@ -44,6 +46,26 @@ def join_ranges(ranges: list[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
         index = min(range(len(joined) - 1), key=lambda index: joined[index + 1][0] - joined[index][1])
         joined[index : index + 2] = [(joined[index][0], joined[index + 1][1])]
     return tuple(joined)
+
+
+def timing_changed_ms(definition: Definition, course: Course) -> int:
+    """Return the latest time at which a schedule's timing may have changed, or 0 if it never has."""
+    if course.timing_changed_ms >= 0:
+        return min(course.timing_changed_ms, definition.updated_at_ms)  # a rewind corrects only the definition's time
+    return definition.updated_at_ms if definition.version > 1 else 0
+
+
+def unproven_until_ms(definition: Definition, course: Course, skips: Callable[[], Iterable[SkipRow]]) -> int:
+    """Return the time up to which an occurrence that counts as deleted may never have had a job.
+
+    It may not have been an occurrence under the timing of its day, its skip row may be gone, or it may lie between two joined ranges.
+    """
+    until_ms = timing_changed_ms(definition, course)
+    if course.skip_row_count >= SKIP_ROWS_MAX:
+        until_ms = max(until_ms, min((skip.from_ms for skip in skips()), default=0))
+    if len(course.deleted_backfills) >= BACKFILL_RANGES_MAX:
+        until_ms = max(until_ms, course.deleted_backfills[-1][1])
+    return until_ms
 
 
 def deleted_among(definition: Definition, course: Course, times: Sequence[int], skips: Callable[[], Iterable[SkipRow]]) -> set[int]:

@@ -96,7 +96,7 @@ class OverlapCancelDeferred(msgspec.Struct, frozen=True, gc=False):
 
 
 class ParentCancelled(msgspec.Struct, frozen=True, gc=False):
-    """A parent with unfinished children was cancelled, so the leader may have to propose `CancelChildren` commands."""
+    """A parent with children was cancelled, discarded or redriven, so the leader may have to propose `CancelChildren` commands."""
 
 
 class ExpiryAdded(msgspec.Struct, frozen=True, gc=False):

@@ -9,6 +9,7 @@ The other rows are in the family `schedules`, behind the group:
 p parent id                 ParentRow, for as long as the parent exists
 m parent id, child serial   the child's id, for as long as the child exists
 y parent id, parent serial  ChildCancellationRow, until all children of a cancelled or discarded parent have been visited
+y parent id, 0              ChildCancellationRow, until all children of a redriven parent have been visited (format 9)
 z parent id                 ChildCancellationRow: a deleted parent was cancelled, for as long as it has children (format 8)
 
 An idempotency key can give a later job the id of a purged parent. That job's serial is higher than those of the old parent's children,
@@ -53,7 +54,7 @@ class ChildCancellationRow(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     """The children that a cancelled parent has yet to cancel: those whose serial numbers are above `after` and at most `until`.
 
     From format 8 on, a discarded parent has such a row too. It `discards` its finished children, and `cancels` the others only if it had
-    been cancelled.
+    been cancelled. From format 9 on, a row under `redrive_key` has the children that a redrive has yet to visit.
     """
 
     after: int
@@ -113,6 +114,11 @@ def cancellations_prefix(group: int) -> bytes:
 
 def cancellation_key(group: int, parent_id: bytes, serial: int) -> bytes:
     return cancellations_prefix(group) + parent_id + serial.to_bytes(_SERIAL_BYTES)
+
+
+def redrive_key(group: int, parent_id: bytes) -> bytes:
+    """Return the key of a parent's unfinished redrive. No job has the serial 0, so it cannot replace a cancellation's row."""
+    return cancellation_key(group, parent_id, 0)
 
 
 def children_prefix(group: int, parent_id: bytes) -> bytes:

@@ -215,6 +215,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     # `NextOccurrence.local` of the next occurrence, or of the one that a pause removed, and of the run in `ahead` (format 8).
     local: tuple[int, int] | None = None
     ahead_local: tuple[int, int] | None = None
+    timing_changed_ms: int = -1  # when the timing last changed; 0 for never, and -1 if that was not recorded (format 9)
     # The periods of the runs that a wrong clock has started less than a day early, each as its first and last time (format 9).
     covered_early: tuple[tuple[int, int], ...] = ()
 

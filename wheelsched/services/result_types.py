@@ -146,6 +146,7 @@ class BackfillCounts:
     created: int
     skipped: int
     existing: int
+    unproven: int = 0  # in a dry run, how many of `existing` may never have had a job
 
 
 class MinuteForecast(msgspec.Struct, frozen=True, gc=False):

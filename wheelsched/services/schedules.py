@@ -26,7 +26,7 @@ from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.cron import ScheduleTiming
 from wheelsched.cron.descriptions import in_words
-from wheelsched.engine.deleted_runs import find_deleted
+from wheelsched.engine.deleted_runs import find_deleted, find_unproven_until_ms
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
@@ -436,16 +436,19 @@ class ScheduleService:
         self, definition: Definition, course: Course, stored: StoredOccurrences, from_ms: int, until_ms: int, *, again: bool
     ) -> BackfillCounts:
         timing, group = self._timetable.timing(definition), self._group(definition.tenant, definition.name)
-        existing, done_ms = 0, from_ms - 1
+        existing, unproven, done_ms = 0, 0, from_ms - 1
+        unproven_until_ms = find_unproven_until_ms(self._store, group, definition, course)
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
             times = [at_ms for at_ms, _, _ in stored.match(instants)]
             deleted = () if again else find_deleted(self._store, group, definition, course, times)
-            existing += sum(at_ms in deleted or self._timetable.has_job(definition, at_ms, or_tombstone=not again) for at_ms in times)
+            without_job = [at_ms for at_ms in times if not self._timetable.has_job(definition, at_ms, or_tombstone=not again)]
+            existing += len(times) - sum(at_ms not in deleted for at_ms in without_job)
+            unproven += sum(at_ms in deleted and at_ms <= unproven_until_ms for at_ms in without_job)
             done_ms = instants[-1][0]
             await pace(definition.tenant)
         wanted = timing.count(from_ms, until_ms) - existing
         created = backfill_room(definition, course, wanted)
-        return BackfillCounts(created, wanted - created, existing)
+        return BackfillCounts(created, wanted - created, existing, unproven)
 
     def _slice(self, timing: ScheduleTiming, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
         """Return the next batch of occurrences for a backfill to create: those after `done_ms` and before `until_ms`.

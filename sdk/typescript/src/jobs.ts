@@ -312,9 +312,9 @@ export class Jobs<Payloads = AnyPayloads> {
     return this.#transport.json("POST", `${pathOf(job)}:run`, this.#transport.jobChange());
   }
 
-  /** Runs a DEAD job again. */
-  async redrive(job: JobRef): Promise<Job> {
-    return this.#transport.json("POST", `${pathOf(job)}:redrive`, this.#transport.jobChange());
+  /** Runs a DEAD job again. A parent takes the dead children along that it needs, or with `when: "ended"` runs without them. */
+  async redrive(job: JobRef, options: api.JobRedrive = {}): Promise<Job> {
+    return this.#transport.json("POST", `${pathOf(job)}:redrive`, { body: encode({ when: options.when }), ...this.#transport.jobChange() });
   }
 
   /** Reruns tasks of a flow. The default is every task that did not succeed. */

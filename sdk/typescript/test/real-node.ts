@@ -257,6 +257,15 @@ test("an error or a rejected child cancels the parent and its children", async (
   }
 });
 
+test("a parent with a cancelled child is redriven with when ended", async () => {
+  const parent = await client.jobs.create("stuck", null, { waitForChildren: true });
+  await client.jobs.cancel(await client.jobs.create("children", 1, { parent: parent.jobId }));
+  await client.jobs.close(parent);
+  await assert.rejects(client.jobs.wait(parent), sdk.JobFailedError);
+  await assert.rejects(client.jobs.redrive(parent), sdk.ParentUnfinishedError);
+  assert.notEqual((await client.jobs.redrive(parent, { when: "ended" })).status, "DEAD");
+});
+
 test("a retry continues a fan-out whose parent has a key", async (t) => {
   const ran: unknown[] = [];
   let parentId = "";

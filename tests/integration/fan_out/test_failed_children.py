@@ -30,7 +30,6 @@ async def test_a_dead_parent_is_redriven_after_its_children(api):
     await api.node.advance(s=0)
     error = (await api.get(parent))["last_error"]
     assert error["code"] == "children_failed" and error["message"].startswith("1 of 2 children did not succeed (1 DEAD)")
-    assert await api.outcome("POST", f"/v1/jobs/{parent}:redrive") == "parent-unfinished"
     assert [await api.outcome("POST", f"/v1/jobs/{job}:redrive") for job in (child, parent)] == ["QUEUED", "SCHEDULED"]
     await api.run("children")
     assert (await api.run("parents"))["children"]["succeeded"] == 2

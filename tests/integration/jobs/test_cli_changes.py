@@ -79,3 +79,14 @@ async def test_the_remedy_for_a_long_step_names_the_option(command):
     for arguments in (("put", "s", "--queue", "q", "--cron", "*/90 * * * *"), ("preview", "*/90 * * * *"), ("preview", "@every 5m")):
         _, output = await command("schedules", *arguments)
         assert "use --every" in output and "every_s" not in output
+
+
+async def test_a_parent_with_a_cancelled_child_is_redriven_with_when_ended(node, command):
+    jobs = node.client.jobs
+    parent = await jobs.create("parents", wait_for_children=True)
+    await jobs.cancel((await jobs.create("children", parent=parent.job_id)).job_id)
+    await jobs.close(parent.job_id)
+    await node.advance(s=1)
+    assert (await command("jobs", "redrive", parent.job_id))[0] != 0
+    assert (await command("jobs", "redrive", parent.job_id, "--when", "ended"))[0] == 0
+    assert (await jobs.get(parent.job_id)).status == "QUEUED"

@@ -25,6 +25,8 @@ def test_a_short_story_keeps_every_promise() -> None:
         "a timed pause and a delay end after a restart",
         "cancelling a large fan-out cancels every child",
         "a redriven parent waits for its redriven children",
+        "a parent's redrive takes its dead children along",
+        "a parent can be told to run without its children",
         "a parent starts only when no child is unfinished",
     }
 

@@ -504,6 +504,24 @@ def test_usage_is_told_before_a_node_is_asked(words: tuple[str, ...], told: str)
     assert told in result.output
 
 
+@pytest.mark.parametrize("is_retimed", [True, False])
+async def test_a_backfill_reports_what_it_cannot_know_about_an_earlier_timing(is_retimed):
+    async with served() as (node, client):
+        await client.schedules.put("report", "reports", cron="0 * * * *")
+        for _ in range(2):
+            await node.advance(s=3_600)
+            (claimed,) = await client.claim("reports")
+            await client.complete(claimed.lease_token, "fatal_failure")
+            await client.jobs.discard(claimed.job_id)
+        await client.schedules.put("report", "reports", cron="0,30 * * * *" if is_retimed else "0 * * * *", priority="bulk")
+        await client.schedules.pause("report")
+        period = ("2026-01-05T11:00:00Z", "2026-01-05T12:00:01Z")
+        expected = Backfilled(created=0, skipped=0, existing=0, unknown=3) if is_retimed else Backfilled(created=0, skipped=0, existing=2)
+        assert await client.schedules.backfill("report", *period, dry_run=True) == expected
+        await run(node, "backfill", "report", "--from", period[0], "--to", period[1], code=int(is_retimed))
+        assert (await client.schedules.backfill("report", *period, again=True)).created == 2 + is_retimed
+
+
 async def test_a_backfill_repeats_a_deleted_run_only_with_again():
     async with served() as (node, client):
         await client.schedules.put("report", "reports", cron="0 * * * *")

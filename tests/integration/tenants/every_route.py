@@ -55,6 +55,7 @@ def bodies_of(team):
         "JobBatch": [{"jobs": jobs}],
         "JobPatch": [{"payload": 1}, {"priority": "bulk"}, blob],
         "RunCreate": [{}, blob],
+        "JobRedrive": [{}, {"when": "ended"}],
         "FlowClear": [{"tasks": ["pay"]}, {}],
         "DiscardRequest": [{"finished": True}],
         "BulkRequest": bulk,

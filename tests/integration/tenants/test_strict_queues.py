@@ -27,6 +27,19 @@ async def test_a_token_for_all_of_a_flows_queues_sees_and_controls_it(tmp_path):
         await team.ok("DELETE", f"/v1/jobs/{team.jobs['our parent']}", token=token)
 
 
+async def test_a_token_cannot_redrive_a_parent_whose_dead_child_is_in_another_queue(tmp_path):
+    async with open_cluster(tmp_path, 1) as cluster:
+        team = await TwoQueues(cluster).open()
+        parent = (await team.ok("POST", "/v1/jobs", {"queue": "orders", "wait_for_children": True}))["job_id"]
+        await team.ok("POST", "/v1/jobs", {"queue": "payroll", "parent": parent})
+        await team.ok("POST", f"/v1/jobs/{parent}:close")
+        (child,) = (await team.ok("POST", "/v1/queues/payroll:claim", {"wait_s": 1}))["jobs"]
+        await team.ok("POST", f"/v1/attempts/{child['lease_token']}:complete", {"outcome": "fatal_failure"})
+        await asyncio.sleep(1)
+        for queues, status in ((["orders"], 403), (["orders", "payroll"], 200)):
+            assert (await team.call("POST", f"/v1/jobs/{parent}:redrive", token=await team.token(*queues))).status == status
+
+
 async def test_a_summary_of_dead_letters_is_not_shared_with_a_narrower_token(tmp_path):
     async with open_cluster(tmp_path, 1) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()

@@ -697,6 +697,29 @@ class FanOut(Feature):
         """Repair one fan-out as the guide describes, because a short story may not have done so."""
         if jobs := await self._fail(("fatal_failure",)):
             await self._redrive_child_and_parent(*jobs)
+        if self.story.has_format(9):
+            await self._redrive_a_strict_parent()
+
+    async def _redrive_a_strict_parent(self) -> None:
+        """Let a parent die of its child, redrive both at once, and then run the parent without that child."""
+        story, plain = self.story, {"queue": "strict", "retry": RETRY}
+        if not (parent := await story.create(plain | {"payload": "strict", "wait_for_children": True})):
+            return
+        if not (child := await story.create(plain | {"payload": "strict_child", "parent": parent["job_id"]})):
+            return
+        await story.act_on(parent, "POST", ":close")
+        for body, promise, job in (
+            ({}, "a parent's redrive takes its dead children along", child),
+            ({"when": "ended"}, "a parent can be told to run without its children", parent),
+        ):
+            for claimed in (await story.call("POST", "/v1/queues/strict:claim", {"wait_s": 0.05}))["jobs"]:
+                await story.call("POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": "fatal_failure"})
+            await story.call("POST", "/v1/queues/strict:claim", {"wait_s": 0.05})  # the parent dies meanwhile
+            if body:
+                self.strict.discard(parent.name)
+            await story.call("POST", f"{parent.path}:redrive", body)
+            story.expect(promise, (await story.call("GET", job.path))["status"] in ("SCHEDULED", "QUEUED"), job.name)
+        await story.act_on(parent, "DELETE", "")  # no worker serves its queue
 
     @action(1)
     async def cancel(self) -> None:

@@ -13,6 +13,8 @@ SITUATIONS = {
     "a start ends a waiting retry",
     "a child stops its parent",
     "a parent runs regardless",
+    "a parent is told to run regardless",
+    "a parent takes its dead children along",
     "the queue's policy applies",
     "the function's policy applies",
     "the function's timeout applies",
@@ -31,5 +33,7 @@ def test_the_engine_follows_the_model_across_the_switch(is_plain, monkeypatch):
         story.play(30)
         story.switch()
         story.play(150)
+        story.switch_to_format_9()
+        story.play(100)
         reached += story.reached
     assert reached.keys() == SITUATIONS

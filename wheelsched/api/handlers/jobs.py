@@ -30,12 +30,24 @@ from wheelsched.core.schemas.callbacks import check_payload_allowed
 from wheelsched.core.schemas.diagnostics import DiscardRequest
 from wheelsched.core.schemas.enums import FINAL
 from wheelsched.core.schemas.flows import FlowClear
-from wheelsched.core.schemas.jobs import Flexible
+from wheelsched.core.schemas.jobs import Flexible, JobRedrive
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, CancelUnstarted, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import (
+    Cancel,
+    CancelUnstarted,
+    ClearTasks,
+    CloseParent,
+    DiscardJob,
+    Redrive,
+    RedriveInOrder,
+    RedriveRegardless,
+    Reply,
+    RunNow,
+    UpdateJob,
+)
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.retry_conversions import patched_retry
@@ -300,6 +312,9 @@ async def redrive(node: Node, request: Request) -> Response:
     command = Redrive(job_id, request.tenant, 0, request.author, dedup_id=request.dedup_id)
     if (job := node.jobs.state_here(request.tenant, job_id)) is not None:
         command = redrive_in_order(node, command, job.queue)
+    if strict_json.decode(JobRedrive, request.body).when == "ended":
+        is_ordered = isinstance(command, RedriveInOrder)
+        command = RedriveRegardless(job_id, request.tenant, 0, request.author, dedup_id=command.dedup_id, is_ordered=is_ordered)
     return await _changed(node, request, job_id, await node.propose(command))
 
 

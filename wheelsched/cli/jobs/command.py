@@ -305,7 +305,7 @@ def _is_bulk(job_ids: tuple[str, ...], options: dict[str, Any]) -> bool:
     return not job_ids or has_options or bool(options["dry_run"])
 
 
-def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any], **conditions: bool) -> int:
+def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any], **conditions: bool | str) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
     if _is_bulk(job_ids, options):
@@ -356,8 +356,9 @@ def run(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> in
 @click.option(
     "--rate", "rate_per_s", type=click.FloatRange(min=0.001), help="Redrive this many jobs per second. Ctrl-C leaves the rest DEAD."
 )
+@click.option("--when", type=click.Choice(["ended"]), help="Run a parent although some children did not succeed. This needs job ids.")
 @remote_options
-def redrive(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
+def redrive(session: CommandContext, job_ids: tuple[str, ...], when: str | None, **options: Any) -> int:
     """Retry DEAD jobs, keeping their idempotency keys.
 
     \b
@@ -365,7 +366,11 @@ def redrive(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -
       wheelsched jobs redrive job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched jobs redrive --queue mail --error timeout --rate 5
     """
-    return _change(session, "redrive", job_ids, options)
+    if when is None:
+        return _change(session, "redrive", job_ids, options)
+    if _is_bulk(job_ids, options):
+        raise click.UsageError("--when takes the ids of parents, without filters, --rate or --dry-run")
+    return _change(session, "redrive", job_ids, options, when=when)
 
 
 @jobs.command()

@@ -30,7 +30,7 @@ from wheelsched.cli.shared.options import (
     remote_options,
     work_options,
 )
-from wheelsched.cli.shared.output import Output
+from wheelsched.cli.shared.output import Output, print_notice
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
@@ -544,7 +544,7 @@ def run(session: CommandContext, name: str, key: str | None, **options: Any) -> 
 @click.option("--again", is_flag=True, help="Also repeat the runs that have been deleted.")
 @click.option("--dry-run", is_flag=True, help="Count the runs without creating them.")
 @remote_options
-def backfill(session: CommandContext, name: str, from_: str, to: str | None, again: bool, dry_run: bool) -> None:
+def backfill(session: CommandContext, name: str, from_: str, to: str | None, again: bool, dry_run: bool) -> int:
     """Create the missing runs for a time range.
 
     \b
@@ -558,6 +558,9 @@ def backfill(session: CommandContext, name: str, from_: str, to: str | None, aga
     else:
         made = "would be created" if dry_run else "created"
         session.output.say(f"{counts['created']} runs {made}, {counts['existing']} already exist, {counts['skipped']} skipped (overlap)")
+    if unknown := counts.get("unknown"):
+        print_notice(f"{unknown} occurrences were left out because it is not known whether they have run; --again runs them regardless")
+    return 1 if unknown else 0
 
 
 @schedules.command("reload-zones")

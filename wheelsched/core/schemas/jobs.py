@@ -26,6 +26,7 @@ from wheelsched.core.schemas.base import (
     TimeoutS,
     batch_item,
 )
+from wheelsched.core.schemas.declarations import since
 from wheelsched.core.schemas.enums import (
     MethodName,
     OnConflictName,
@@ -454,6 +455,15 @@ class JobPatch(RequestModel, kw_only=True):
     dead_retention_s: DeadRetentionS | UnsetType = UNSET
     labels: (
         Annotated[Labels, Meta(description="Replaces the labels, except `task` and those that start with `wheelsched.` or `django.`.")]
+        | UnsetType
+    ) = UNSET
+
+
+class JobRedrive(RequestModel, kw_only=True):
+    when: (
+        Annotated[
+            Literal["ended"], Meta(description="Let a parent run however its children have ended, and redrive none of them."), since(9)
+        ]
         | UnsetType
     ) = UNSET
 

@@ -342,6 +342,10 @@ class BackfillInfo(ResponseModel, kw_only=True):
     created: int
     skipped: int
     existing: int
+    unknown: (
+        Annotated[int, Meta(description="The occurrences that may have had a job that was deleted. Only `again` runs them. Absent if 0.")]
+        | UnsetType
+    ) = UNSET
 
 
 class QueueDue(ResponseModel, kw_only=True):

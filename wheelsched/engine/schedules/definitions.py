@@ -27,6 +27,7 @@ from wheelsched.engine.schedules.skips import record_skipped
 from wheelsched.model import keys
 from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.commands import ApplyTimeZoneUpdate, DropSchedule, PauseSchedule, PutSchedule, Reply
+from wheelsched.model.deleted_runs import timing_changed_ms
 from wheelsched.model.effects import ScheduleChanged
 from wheelsched.model.retired_limits import RetiredLimitRow, encode_retired_limit, retired_limit_key
 from wheelsched.model.rows import decode_definition, decode_spec, encode_row
@@ -64,6 +65,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
         return Reply(OUTDATED)
     waiting_ms = course.next_at_ms if paused else command.next.at_ms
     withdraw_next(context, course)
+    _note_timing(context, existing, course, is_new=is_new_timing)
     if command.left_out is not None and existing.paused and (is_new_timing or not paused):
         record_skipped(context, existing, course, *command.left_out, int(SkipReason.PAUSED))
     if is_new_timing:
@@ -93,6 +95,12 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     _wake_parked_flows(context, definition)
     context.record_audit(command.author, definition.tenant, definition.name)
     return Reply()
+
+
+def _note_timing(context: ApplyContext, existing: Definition, course: Course, *, is_new: bool) -> None:
+    """Record when the timing last changed, before a change to the schedule replaces its `updated_at_ms`."""
+    if context.group_state.format >= 9:
+        course.timing_changed_ms = context.time_ms if is_new else timing_changed_ms(existing, course)
 
 
 def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
@@ -195,6 +203,7 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
         if command.left_out is not None:
             record_skipped(context, definition, course, *command.left_out, int(SkipReason.PAUSED))
         _pass_until_now(context, course, command.next.at_ms)
+    _note_timing(context, definition, course, is_new=False)
     pause = PauseAuditInfo(context.time_ms, command.author.name, command.note) if command.paused else None
     definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
     _store(context, definition, course, command.next)

@@ -1,4 +1,4 @@
-"""Proposes the steps that cancel the children of cancelled parents, and discard those of discarded parents.
+"""Proposes the steps that cancel, discard or redrive children together with their parent.
 
 Each group has at most one step in flight, however many parents were cancelled, so other commands never wait behind more than one.
 """

@@ -64,10 +64,22 @@ def dependents(jobs: JobService, job: JobState, verb: BulkVerb, descends: Callab
     owners = [job] if verb != "run" else []
     while owners:
         owner = owners.pop()
-        for each in jobs.tasks_here(owner) if is_flow(owner) else jobs.children_here(owner) if verb != "redrive" else ():
-            yield each if _is_reached(verb, each, jobs.status_here(each)) else None
-            if (is_flow(each) or link_of(each).stage) and descends(each):
+        redrives_children = verb == "redrive" and not is_flow(owner)
+        if redrives_children and not takes_dead_children(jobs, owner):
+            continue
+        for each in jobs.tasks_here(owner) if is_flow(owner) else jobs.children_here(owner):
+            is_left = redrives_children and each.status != Status.DEAD
+            yield each if not is_left and _is_reached(verb, each, jobs.status_here(each)) else None
+            if not is_left and (is_flow(each) or link_of(each).stage) and descends(each):
                 owners.append(each)
+
+
+def takes_dead_children(jobs: JobService, job: JobState) -> bool:
+    """Return whether a job is a parent whose redrive would also redrive some of its children."""
+    if job.status != Status.DEAD or not link_of(job).stage or jobs.format_here(job) < 9:
+        return False
+    record = jobs.read_here(job.tenant, job.job_id)
+    return record is not None and record.spec.needs_child_success and record.children is not None and record.children.dead > 0
 
 
 def _is_reached(verb: BulkVerb, job: JobState, status: Status) -> bool:

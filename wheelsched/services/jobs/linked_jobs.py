@@ -16,12 +16,13 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.core.limits import REPLACED_JOBS_MAX
 from wheelsched.model import keys
-from wheelsched.model.fan_out import decode_parent_row, link_of, parent_key
+from wheelsched.model.fan_out import ParentRow, decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import covers
 from wheelsched.runtime.pacer import paced
+from wheelsched.services.jobs.bulk_candidates import takes_dead_children
 from wheelsched.services.jobs.privacy import has_task_outside
 from wheelsched.services.jobs.service import JobService
 from wheelsched.services.result_types import JobFilter
@@ -39,7 +40,7 @@ class JobChange(Enum):
     """A kind of change to a job. Each reaches further than the one before it."""
 
     EDIT = "edit"  # updating, running or closing it, which affects a flow's tasks
-    RERUN = "rerun"  # redriving or clearing it, which also affects the flow or parent that it belongs to
+    RERUN = "rerun"  # redriving or clearing it, which also affects the flow or parent that it belongs to, and its dead children
     CANCEL = "cancel"  # this also affects its unfinished descendants
     DISCARD = "discard"  # this also affects its finished descendants
 
@@ -116,6 +117,7 @@ class _LinkWalk:
         self._group_count = leaders.group_count
         self._query = query
         self._discards = query.change is JobChange.DISCARD
+        self._reruns = query.change is JobChange.RERUN
         self._children_left = CHILDREN_CHECKED_MAX
 
     async def obstacle(self, job: JobState) -> str:
@@ -126,13 +128,12 @@ class _LinkWalk:
             return ""
         if any(map(self._is_outside, self._owners(job))):
             return f"belongs to a flow or a parent with a job {_OUTSIDE}"
-        if self._query.change is JobChange.RERUN:
-            return ""
         async for child in self._descendants(job):
             self._children_left -= 1
             if self._children_left < 0:
                 return f"has too many children for their queues to be checked (at most {CHILDREN_CHECKED_MAX:,} in a request)"
-            if (self._discards or not is_final(child)) and self._is_outside(child):
+            is_reached = self._discards or not is_final(child) or (self._reruns and child.status == Status.DEAD)
+            if is_reached and self._is_outside(child):
                 return f"has {'a' if is_final(child) else 'an unfinished'} child {_OUTSIDE}"
         return ""
 
@@ -151,13 +152,16 @@ class _LinkWalk:
         if (parent_id := link_of(job).parent) and (parent := self._jobs.state_here(job.tenant, parent_id)) is not None:
             yield parent
 
+    def _reaches_children(self, parent: JobState, row: ParentRow) -> bool:
+        return takes_dead_children(self._jobs, parent) if self._reruns else self._discards or row.may_have_work
+
     async def _descendants(self, job: JobState) -> AsyncIterator[JobState]:
-        """Yield a job's children at every depth, but for a cancellation none under which everything has finished."""
+        """Yield a job's children at every depth, but none under a parent below which the change can reach nothing."""
         group, parents = group_of(job.job_id, self._group_count), [job] if link_of(job).stage else []
         while parents:
             parent = parents.pop()
             row = self._store.get(keys.SCHEDULES, parent_key(group, parent.job_id))
-            if row is None or not (self._discards or decode_parent_row(row).may_have_work):
+            if row is None or not self._reaches_children(parent, decode_parent_row(row)):
                 continue
             async for child in paced(self._jobs.children_here(parent), job.tenant):
                 yield child

@@ -126,6 +126,9 @@ class JobService:
         state = None if row is None else decode_state(row)
         return state is not None and (state.status != Status.DISCARDED or state.keep_until_ms > self._dispatcher.trusted_time.expiry_ms())
 
+    def format_here(self, state: JobState) -> int:
+        return self._replicas.group_state(group_of(state.job_id, self._group_count)).format
+
     def status_here(self, state: JobState) -> Status:
         return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))
 

@@ -91,6 +91,8 @@ export interface BackfillInfo {
   created: number;
   skipped: number;
   existing: number;
+  /** The occurrences that may have had a job that was deleted. Only `again` runs them. Absent if 0. */
+  unknown?: number;
 }
 
 export interface BackfillRequest {
@@ -1375,6 +1377,11 @@ export interface JobPatch {
   deadRetentionS?: number | undefined;
   /** Replaces the labels, except `task` and those that start with `wheelsched.` or `django.`. */
   labels?: Record<string, string> | undefined;
+}
+
+export interface JobRedrive {
+  /** Let a parent run however its children have ended, and redrive none of them. */
+  when?: "ended" | undefined;
 }
 
 export interface JobResult {

@@ -55,6 +55,8 @@ export const RunScheduleButton = ({ name }) => html`<${ActionButton} action=${RU
 
 const rangeOf = ({ from, to, again }) => ({ from, to, ...(again && { again }) });
 const skippedText = (skipped, verb) => (skipped ? `, ${number(skipped)} ${verb} skipped (overlap or shadow)` : "");
+const unknownText = (unknown) =>
+  unknown ? ` ${count(unknown, "occurrence", "occurrences")} may or may not have run. To run such occurrences, also repeat the deleted runs.` : "";
 
 const BACKFILL = defineAction("backfill-schedule", {
   needs: "operate",
@@ -78,17 +80,17 @@ const BACKFILL = defineAction("backfill-schedule", {
     ${texts.again && html`<p class="notice warn">Runs that were discarded, or whose retention has ended, do their work a second time.</p>`}
     ${subject.overlap === "replace" && html`<p class="notice warn">${RUN_OVERLAPS.replace}</p>`}
     <p role="status">
-      ${preview && `This would create ${count(preview.created, "run")}, ${count(preview.existing, "exists", "exist")}${skippedText(preview.skipped, "would be")}.`}
+      ${preview && `This would create ${count(preview.created, "run")}, ${count(preview.existing, "exists", "exist")}${skippedText(preview.skipped, "would be")}.${unknownText(preview.unknown)}`}
     </p>
   `,
   repeatRisk: ({ again }) =>
     again && "Sending it again would repeat any new run that has been deleted since, so first clear the box above.",
   async submit(values, { send, subject: { name }, earlier }) {
-    const { created, existing, skipped } = await send("POST", `schedules/${name}:backfill`, rangeOf(values), {
+    const { created, existing, skipped, unknown } = await send("POST", `schedules/${name}:backfill`, rangeOf(values), {
       deadlineS: BACKFILL_DEADLINE_S,
     });
     const before = earlier.length ? ` ${count(existing, "exists", "exist")} already, including any that the earlier request made.` : "";
-    return `Made ${count(created, "run")} of ${name}${skippedText(skipped, "were")}.${before}`;
+    return `Made ${count(created, "run")} of ${name}${skippedText(skipped, "were")}.${before}${unknownText(unknown)}`;
   },
 });
 
