@@ -6,11 +6,13 @@ If a route admits restricted tokens but rejects all of `every_route.py`'s reques
 from __future__ import annotations
 
 from itertools import product
+from unittest.mock import AsyncMock
 
 import pytest
 
 from tests.integration.tenants.every_route import requests_to
 from tests.integration.tenants.two_queues import MARKER, SEARCHED, TwoQueues, open_cluster
+from wheelsched.api.context import strict_queues
 from wheelsched.api.routes import ROUTES
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -47,8 +49,11 @@ async def call_every_route(cluster):
     return revealing, changing
 
 
-async def test_without_strict_queues_the_pass_notices_blobs_and_changes(tmp_path):
-    async with open_cluster(tmp_path, 1, strict_queues=False) as cluster:
+async def test_without_strict_queues_the_pass_notices_blobs_and_changes(tmp_path, monkeypatch):
+    for check in ("job_errors", "replacement_errors", "lease_errors", "check_schedule"):
+        monkeypatch.setattr(strict_queues, check, AsyncMock(return_value={}))
+    monkeypatch.setattr(strict_queues, "may_use_blob", AsyncMock(return_value=True))
+    async with open_cluster(tmp_path, 1) as cluster:
         revealing, changing = await call_every_route(cluster)
     attaching = ("POST /v1/jobs", "POST /v1/jobs:batch", "PATCH /v1/jobs/{job_id}", "PUT /v1/schedules/{schedule}")
     assert revealing.keys() == {"GET /v1/blobs/{payload_ref}", "POST /v1/schedules/{schedule}/runs", *attaching}, revealing
