@@ -73,3 +73,10 @@ test("a long message gives way to the frames, and each cut is marked", async (t)
   assert.match(error?.message ?? "", /^outer x+…$/);
   assert.match(error?.traceback ?? "", /^Error: outer x+…\n {4}at .*handle.*Caused by: Error: inner .*…\n {4}at query/s);
 });
+
+test("a message of binary data leaves room for the frames", async (t) => {
+  const handle = () => Promise.reject(new Error("\x01".repeat(5_000)));
+  const error = (await (await work(t, [{}], handle)).outcomes())[0]?.error;
+  assert.ok(Buffer.byteLength(JSON.stringify(error)) <= 4096);
+  assert.match(error?.traceback ?? "", /…\n {4}at .*handle/);
+});

@@ -433,6 +433,27 @@ test("a step that has seen its timeout is not saved", async (t) => {
   assert.ok(!requests.some(({ path }) => path.endsWith(":checkpoint")));
 });
 
+for (const itemCount of [1, 9]) {
+  test(`a timeout skips no item of a loop that catches the abort with ${itemCount} left`, async (t) => {
+    const handler: Handler = async (job, signal) => {
+      for (let item = 1; item <= itemCount; item++) {
+        await sleep(60_000, null, { signal }).catch(String);
+        await job.saveCheckpoint(item);
+      }
+    };
+    const { outcomes, requests } = await work(t, [{ timeout_s: 0.05, checkpoint: 0 }], handler);
+    assert.equal((await outcomes())[0]?.outcome, "retryable_failure");
+    assert.equal(requests.findLast(({ path }) => path.endsWith(":checkpoint"))?.body.state, 0);
+  });
+}
+
+test("a handler that has timed out can save its position and then throw", async (t) => {
+  const handler: Handler = (job, signal) => sleep(60_000, null, { signal }).finally(() => job.saveCheckpoint(7));
+  const { outcomes, requests } = await work(t, [{ timeout_s: 0.05 }], handler);
+  assert.equal((await outcomes())[0]?.outcome, "retryable_failure");
+  assert.equal(requests.findLast(({ path }) => path.endsWith(":checkpoint"))?.body.state, 7);
+});
+
 /** Runs `rest` after the grace period, in a job whose checkpoint is 0. Returns the last checkpoint and whether the job was released. */
 async function afterGrace(t: TestContext, rest: Handler) {
   t.mock.method(console, "error", () => {});

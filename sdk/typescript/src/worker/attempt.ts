@@ -73,7 +73,7 @@ export class Attempt {
   #abortedAtMs: number | undefined;
   /** Present once the handler is being stopped. */
   #watch: AbortWatch | undefined;
-  /** The one checkpoint that was saved after the handler had seen a shutdown's abort, and how to restore the one before it. */
+  /** The one checkpoint that was saved after the handler had seen a timeout or a shutdown, and how to restore the one before it. */
   #lateSave: { json: string; undo: () => Promise<void>; undoing?: Promise<void> } | undefined;
   #steps: Set<RunningStep> | undefined;
   #onStepEnded: (() => void) | undefined;
@@ -220,13 +220,13 @@ export class Attempt {
    * It must not throw after a save, because the checkpoint may already count the work that follows it.
    */
   async runSave(checkpoints: Checkpoints, state: unknown): Promise<void> {
-    if (this.#isLeaving && this.mayHaveSeenAbort) {
+    if (this.mayHaveSeenStop) {
       const [json, before] = [stringify(state ?? null), checkpoints.value];
       this.#lateSave ??= { json, undo: () => checkpoints.restore(before) };
       // This may be the handler's clean-up, which must be able to go on.
       if (this.#lateSave.json === json && !this.#lateSave.undoing) return checkpoints.save(state);
       await this.#undoLateSave();
-      throw new StoppedError("shutdown");
+      throw new StoppedError(this.stopReason ?? "shutdown");
     }
     await checkpoints.save(state);
     // If the handler's use of its signal is unclear, its work after an abort would have to be repeated. So it gets the whole delay.
@@ -244,7 +244,7 @@ export class Attempt {
 
   /** Restores the earlier checkpoint of a handler that has carried on after the abort. It may have counted an aborted item as done. */
   async #undoLateSave(): Promise<void> {
-    if (!this.#lateSave || !this.#isLeaving) return;
+    if (!this.#lateSave || !this.mayHaveSeenStop) return;
     this.hasSkippedStep = true;
     this.#lateSave.undoing ??= this.#lateSave.undo();
     await this.#lateSave.undoing;

@@ -160,6 +160,10 @@ function describe(error: unknown): { type: string; message: string; traceback: s
   } catch {
     described.message ||= "the error could not be read";
   }
+  // A control character takes six bytes in JSON.
+  while (Buffer.byteLength(JSON.stringify(described.message)) > ERROR_BYTES_MAX / 2) {
+    described.message = clean(described.message, Math.floor(described.message.length * 0.8));
+  }
   const isTooLong = () => Buffer.byteLength(JSON.stringify(described)) > ERROR_BYTES_MAX;
   // A stack has a message before each run of frames, and the messages give way first.
   const parts = stack.split(FRAMES);
