@@ -183,6 +183,10 @@ class Writer:
             self._doubt_the_clock()
             self._move_by_local_time()
             self._retry_on_a_curve()
+        if self._format > 8:
+            self._fail_after_the_successor()
+            self._replace_beside_other_tasks()
+            self._expire_before_the_key()
 
     def _move_by_local_time(self) -> None:
         """Decide an occurrence that has a local time ahead, undo that, and move the occurrence into the past."""
@@ -475,6 +479,34 @@ class Writer:
         third = create("send")
         self.enter(DATA, c.Complete(*first, Outcome.RETRYABLE_FAILURE, 0), c.Complete(*second, Outcome.RETRYABLE_FAILURE, 0))
         self._run(third, Outcome.SUCCEEDED)
+
+    def _fail_after_the_successor(self) -> None:
+        lease = self._start(self._create_with_key("superseded"))
+        self._run(self._create_with_key("superseded", on_conflict=2), Outcome.SUCCEEDED)
+        self.enter(DATA, c.Complete(*lease, Outcome.FATAL_FAILURE, 0))
+
+    def _replace_beside_other_tasks(self) -> None:
+        """Give a key enough jobs for its lists by task, move one to another task, and replace each task's."""
+        job_ids = [self._rng.randbytes(16) for _ in range(12)]
+        for number, job_id in enumerate(job_ids):
+            spec = encode_spec(JobSpec(labels={"task": ("send", "index")[number % 2]}))
+            if number == 10:
+                self.enter(DATA, c.UpdateJob(job_ids[0], "a", spec_changes={"labels": {"task": "index"}}))
+            self.enter(
+                DATA, c.CreateWithKey(job_id, "a", "keys", 1, -1, DAY_MS, 0, 0, spec, b"1", job_key="busy", on_conflict=number // 10 * 2)
+            )
+
+    def _expire_before_the_key(self) -> None:
+        """Delete a job whose retention ends before its idempotency key does, repeat its create, and delete its tombstone."""
+        if self._format < 8:
+            return  # the API rejects a retention in an earlier format
+        create = c.Create(b"E" * 16, "a", "own", 1, -1, 0, 0, 0, encode_spec(JobSpec(retention_ms=0)), b"1", bytes(16))
+        self.enter(DATA, create)
+        self._run(create.job_id, Outcome.SUCCEEDED)
+        finished_ms = self._now_ms
+        for kept_ms in (MINUTE_MS, DAY_MS):
+            self._now_ms = finished_ms + kept_ms
+            self.enter(DATA, c.PurgeExpiredJobs(self._now_ms, ((self._now_ms, create.job_id),), ((create.job_id, 3),)), create)
 
     def _backfill_deleted_runs(self) -> None:
         """Delete an occurrence's run and a backfilled one, and backfill both, first without `again`."""

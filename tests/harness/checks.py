@@ -15,6 +15,7 @@ from wheelsched.model import keys
 from wheelsched.model.expiries import expiry_key, expiry_ms
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
+from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.retired_limits import retired_limit_key
 from wheelsched.model.rows import (
@@ -116,7 +117,8 @@ def _check_expiries(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
     for key, row in rows[keys.DONE].items():
         done = decode_done(row)
         if (at_ms := expiry_ms(done.state, done.job)) is not None:
-            is_in_place = expiry_key(int.from_bytes(key[:2]), at_ms, done.state.job_id) in rows[keys.SCHEDULES]
+            times_ms = at_ms, max(at_ms, kept_until_ms(done.state))  # the second is format 8's
+            is_in_place = any(expiry_key(int.from_bytes(key[:2]), each, done.state.job_id) in rows[keys.SCHEDULES] for each in times_ms)
             assert is_in_place or (done.state.run is not None and done.state.job_id in indexed), f"would never expire: {done.state}"
 
 

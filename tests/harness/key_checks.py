@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from itertools import islice
 
 from wheelsched.core.ids import group_of, key_digest, partition_of
 from wheelsched.model import job_keys
+from wheelsched.model.job_key_tasks import TaskListReader, task_links_key, task_list_key
 from wheelsched.model.job_keys import SECTION_COUNT, entries_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Status
@@ -22,8 +24,8 @@ def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], gro
         if state.job_key and state.status <= Status.CANCEL_REQUESTED:
             by_digest[key_digest(state.tenant, state.queue, state.job_key)][state.job_id] = state
     wanted = set()
-    for state in states:  # a key without unfinished jobs keeps its row for as long as the job of its last start exists
-        if state.job_key and state.status != Status.DISCARDED:
+    for state in states:  # a key without unfinished jobs keeps its row for as long as the job of its last start or its tombstone exists
+        if state.job_key:
             key = job_keys.key_row_key(group_of(state.job_id, group_count), key_digest(state.tenant, state.queue, state.job_key))
             if (last_start := job_keys.decode_key_row(rows.get(key)).last_start) and last_start[0] == state.job_id:
                 wanted.add(key)
@@ -46,4 +48,20 @@ def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], gro
             job_id = links.older
         assert not job_id and set(chain[1:]) == jobs.keys()
         wanted.update(job_keys.links_key(group, job_id) for job_id in jobs if len(jobs) > 1)
+        if row.has_task_lists:
+            wanted.update(_task_list_keys(rows, group, digest, jobs))
     assert {key for key in rows if key[2:3] in KEY_LETTERS} == wanted
+
+
+def _task_list_keys(rows: Mapping[bytes, bytes], group: int, digest: bytes, job_ids: Iterable[bytes]) -> Iterable[bytes]:
+    """Check that a key's lists by task have exactly its jobs, and yield the keys of their rows."""
+    lists, by_task = TaskListReader(lambda _family, key: rows.get(key), group), defaultdict(set)
+    for job_id in job_ids:
+        by_task[lists.links(job_id).task].add(job_id)
+        yield task_links_key(group, job_id)
+    for task, members in by_task.items():
+        head = lists.head(digest, task)
+        chain = list(islice(lists.newest_first(head), len(members) + 1))
+        assert (sorted(chain), head.job_count) == (sorted(members), len(members))
+        assert [lists.links(job_id).newer for job_id in chain] == [b"", *chain[:-1]]
+        yield task_list_key(group, digest, task)

@@ -76,13 +76,16 @@ class ModelJob:
     is_retry: bool = False  # its last release left it waiting for a retry
     retention: int = -1
     dead_retention: int = -1
+    has_expired: bool = False
     seen_tokens: list[tuple[int, int]] = field(default_factory=list)
 
     @property
     def expiry(self) -> int | None:
-        """When its own retention ends, if it has finished and has one."""
+        """When its own retention ends, if it has finished and has one, or when the tombstone that it left then does."""
         retention = self.dead_retention if self.status is S.DEAD else self.retention
-        return max(self.finished + max(retention, 60_000), self.keep) if self.status in FINAL and retention >= 0 else None
+        if self.has_expired:
+            return self.keep
+        return self.finished + max(retention, 60_000) if self.status in FINAL and retention >= 0 else None
 
 
 class ModelGroup:
@@ -119,8 +122,8 @@ class ModelGroup:
 
     def create(self, name: str, due: int, fingerprint: bytes, deadline: int, retention: int, dead_retention: int) -> str:
         old = self.jobs.get(name)
-        if old is not None and fingerprint:
-            if old.status is S.DISCARDED:
+        if old is not None and fingerprint and (old.status is not S.DISCARDED or old.keep > self.stamp):
+            if old.status is S.DISCARDED and not (old.has_expired and old.fingerprint != fingerprint):
                 return "job-finished"
             return "" if old.fingerprint == fingerprint else "idempotency-key-reused"
         job = self.jobs[name] = ModelJob(0, fingerprint, deadline, retention=retention, dead_retention=dead_retention)
@@ -266,7 +269,17 @@ class ModelGroup:
 
     def purge(self, status: Status, before: int) -> int:
         gone = [name for name, job in self.jobs.items() if job.status is status and job.finished < before and job.keep <= self.stamp]
-        return self.delete([name for name in gone if self.jobs[name].expiry is None])
+        return self.delete([name for name in gone if self.jobs[name].expiry is None or status is S.DISCARDED])
+
+    def expire_jobs(self, names: list[str]) -> int:
+        """Delete jobs or tombstones whose time has come, and count the jobs. A key that must last longer leaves a tombstone."""
+        count = sum(not self.jobs[name].has_expired for name in names)
+        for name in names:
+            if (job := self.jobs[name]).keep > self.stamp:
+                job.status, job.version, job.has_expired = S.DISCARDED, job.version + 1, True
+            else:
+                del self.jobs[name]
+        return count
 
     def delete(self, names: list[str]) -> int:
         for name in names:
@@ -471,7 +484,7 @@ class Story:
             own = {name: job for name, job in self.model.jobs.items() if job.expiry is not None}
             entries = tuple((job.expiry, self.ids[name]) for name, job in own.items())
             command = PurgeExpiredJobs(self.now_ms, entries, tuple((self.ids[name], job.version) for name, job in own.items()))
-            return command, self.model.delete([name for name, job in own.items() if job.expiry <= self.now_ms])
+            return command, self.model.expire_jobs([name for name, job in own.items() if job.expiry <= self.now_ms])
         status = (S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED, S.DISCARDED)[step.number % 5]
         before_ms = self.now_ms - step.number * 50
         return PurgeFinishedJobs("acme", "mail", int(status), before_ms), self.model.purge(status, before_ms)
@@ -527,7 +540,7 @@ class Story:
         references = {key for key in self.group.reader.families[keys.META] if key.startswith(naming_key(group, "blob_"))}
         assert references == {naming_key(group, job.result_blob, self.ids[name]) for name, job in alive.items() if job.result_blob}
         entries = {key for key in self.group.reader.families[keys.SCHEDULES] if key[2:3] == b"X"}
-        assert entries == {expiry_key(group, job.expiry, self.ids[name]) for name, job in alive.items() if job.expiry is not None}
+        assert entries == {expiry_key(group, job.expiry, self.ids[name]) for name, job in self.model.jobs.items() if job.expiry is not None}
         assert len(set(live_tokens)) == len(live_tokens), "one_live_lease"
 
 

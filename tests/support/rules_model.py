@@ -1,4 +1,4 @@
-"""A model of the rules that format 8 changes for job keys, parents, default options and results, on a group that begins in format 7.
+"""A model of the rules that formats 8 and 9 change for job keys, parents, default options and results, on a group that begins in format 7.
 
 The model holds plain objects and has none of the engine's indexes or counts. `engine_model.py` covers time, versions and leases, so here
 a job is due either now or never. `RulesStory` sends random commands, and compares the engine with the model after each one.
@@ -211,6 +211,9 @@ class RulesStory:
         elif status in WAITING and job.is_superseded:
             status = S.CANCELLED
             self.reached["a replaced job is not retried"] += 1
+        if status is S.DEAD and job.is_superseded:
+            status = S.CANCELLED if self.group.state.format >= 9 else S.DEAD
+            self.reached["a replaced job leaves no dead letter" if status is S.CANCELLED else "a replaced job dies"] += 1
         job.status = status
         job.attempt -= ending == "release"
         job.result_blob = ref if ending == "succeed with a blob" else ""

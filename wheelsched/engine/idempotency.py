@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from wheelsched.core import limits
 from wheelsched.engine.context import DISCARDED, ApplyContext
+from wheelsched.engine.purge import drop_tombstone
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PutIdempotentBulkResponse, Reply
@@ -26,7 +27,7 @@ def keep_answer(context: ApplyContext, command: PutIdempotentBulkResponse) -> Re
     before = context.txn.state(command.job_id)
     if before is not None and before.keep_until_ms <= context.expiry_ms:
         # The key has expired but has not been purged yet.
-        context.txn.delete(keys.DONE, done_key_of(context.group, before))
+        drop_tombstone(context, before)
         before = None
     if before is not None:
         if before.fingerprint != command.fingerprint:

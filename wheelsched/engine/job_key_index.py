@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from wheelsched.core.ids import key_digest
+from wheelsched.engine.job_key_tasks import PASSED_MAX, TaskListUpdater
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
 from wheelsched.model.fan_out import is_waiting_parent
@@ -14,8 +16,8 @@ from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySu
 from wheelsched.model.rows import GroupState, JobState
 from wheelsched.model.states import LEASED
 
-# A redriven job is reinserted in creation order, but the search for its position passes at most this many newer jobs.
-_PASSED_MAX: Final = 8
+# A key with at most this many jobs is quick to search, and saves the rows of its lists by task.
+_UNLISTED_JOBS_MAX: Final = 8
 
 
 class JobKeyIndexUpdater:
@@ -28,6 +30,7 @@ class JobKeyIndexUpdater:
         self._txn = txn
         self._group_state = group_state
         self._rows: dict[bytes, JobKeySummary] = {}
+        self._task_lists = TaskListUpdater(txn)
         self._changed: dict[bytes, None] = {}
         # The (digest, section) pairs whose first entry was removed, so that `firsts` is only a lower bound.
         self._lost_first: dict[tuple[bytes, int], None] = {}
@@ -41,12 +44,40 @@ class JobKeyIndexUpdater:
 
     def newest_first(self, digest: bytes) -> Iterator[JobState]:
         """Yield the unfinished jobs of the job key with this digest, newest first. Do not change any of them while iterating."""
-        job_id = self.row(digest).newest
-        while job_id:
+        for job_id in self._job_ids(digest):
             state = self._txn.state(job_id)
             assert state is not None
             yield state
+
+    def _job_ids(self, digest: bytes) -> Iterator[bytes]:
+        job_id = self.row(digest).newest
+        while job_id:
+            yield job_id
             job_id = self._links(job_id).older
+
+    def candidates(self, digest: bytes, task: str) -> tuple[int, Iterator[JobState]]:
+        """Return how many jobs to examine for a conflict with a new job of this task, and those jobs, newest first.
+
+        They include the jobs of other tasks if the key has no lists by task.
+        """
+        row = self.row(digest)
+        if task and row.has_task_lists:
+            return self._task_lists.conflicting(digest, task)
+        return row.job_count, self.newest_first(digest)
+
+    def list_by_task(self, digest: bytes, job_count: int) -> None:
+        """Give a key with `job_count` jobs its lists by task, if it needs them. This reads every one of its jobs."""
+        if job_count > _UNLISTED_JOBS_MAX and not self.row(digest).has_task_lists and self._group_state.format >= 9:
+            self.row_to_change(digest).has_task_lists = True
+            for job_id in reversed(list(self._job_ids(digest))):
+                self._task_lists.add(digest, job_id)
+
+    def on_task_change(self, job: JobState) -> None:
+        """Move an unfinished job to the list of the task that its labels now name."""
+        digest = key_digest(job.tenant, job.queue, job.job_key)
+        if self.row(digest).has_task_lists:
+            self._task_lists.remove(digest, job.job_id)
+            self._task_lists.add(digest, job.job_id)
 
     def on_change(self, before: JobState | None, after: JobState | None) -> None:
         """Record the change of a job that has a key. `before` is None for a new job, and `after` for a deleted one."""
@@ -69,8 +100,15 @@ class JobKeyIndexUpdater:
             row.holder = state.job_id
         if not old:
             self._link(digest, state)
+            if row.has_task_lists:
+                self._task_lists.add(digest, state.job_id)
+            elif row.job_count == _UNLISTED_JOBS_MAX:  # the count does not include this job yet
+                self.list_by_task(digest, row.job_count + 1)
         elif not new:
             self._unlink(row, state.job_id)
+            if row.has_task_lists:
+                self._task_lists.remove(digest, state.job_id)
+                row.has_task_lists = row.job_count > 1
             if row.debounces or row.replaced:
                 _forget_finished(row, state.job_id)
         for section, position in old.items():
@@ -126,6 +164,14 @@ class JobKeyIndexUpdater:
         if last_start is not None and last_start[0] == job.job_id:
             self._row_to_change(job).last_start = None
 
+    @contextmanager
+    def keeping_last_start(self, job: JobState) -> Iterator[None]:
+        """Let the record of a key's last start survive the deletion of `job`, which leaves a tombstone."""
+        row = self._row_of(job) if job.job_key else JobKeySummary()
+        last_start = row.last_start
+        yield
+        row.last_start = last_start
+
     def row_to_change(self, digest: bytes) -> JobKeySummary:
         self._changed[digest] = None
         return self.row(digest)
@@ -139,6 +185,7 @@ class JobKeyIndexUpdater:
     def finish(self) -> None:
         """Write the summary rows of the job keys that changed. Call this once, at the end of the log entry."""
         txn = self._txn
+        self._task_lists.flush()
         for digest, section in self._lost_first:
             row, prefix = self._rows[digest], job_keys.section_prefix(txn.group, digest, section)
             if row.counts[section]:
@@ -173,7 +220,7 @@ class JobKeyIndexUpdater:
             return
         own = JobKeyLinkedListNode(older=row.newest)
         if state.version > 1:
-            for _, other in zip(range(_PASSED_MAX), self.newest_first(digest), strict=False):
+            for _, other in zip(range(PASSED_MAX), self.newest_first(digest), strict=False):
                 if other.serial < state.serial:
                     break
                 own = JobKeyLinkedListNode(self._links(other.job_id).older, other.job_id)

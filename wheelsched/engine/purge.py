@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from wheelsched.engine import expiries
 from wheelsched.engine.blobs import free_result_blob
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeExpiredJobs, PurgeFinishedJobs, Reply
-from wheelsched.model.expiries import expiry_key, expiry_ms
+from wheelsched.model.expiries import EXPIRED, expiry_key, expiry_ms
 from wheelsched.model.fan_out import link_of, needs_child
 from wheelsched.model.flows import is_flow, needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
-from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, is_final
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, done_key_of
 
 # The version of a job after create, claim and success. Such a job has no rows in `attempts`.
 _VERSION_PLAIN: Final = 3
@@ -63,7 +65,13 @@ def purge_expired(context: ApplyContext, command: PurgeExpiredJobs) -> Reply:
     for entry_ms, job_id in command.entries:
         txn.delete(keys.SCHEDULES, expiry_key(context.group, entry_ms, job_id))
         job = txn.state(job_id)
-        if job is None or not is_final(job) or (at_ms := expiry_ms(job, context.done_row(job).job)) is None:
+        if job is None or job.status < SUCCEEDED:
+            continue
+        done = context.done_row(job)
+        if job.status == DISCARDED and done.error == EXPIRED:
+            _purge_tombstone(context, done, command.now_ms)
+            continue
+        if (at_ms := expiries.due_ms(context.group_state.format, job, done.job)) is None:
             continue
         if at_ms > command.now_ms:
             expiries.add_at(txn, context.effects, job_id, at_ms)
@@ -71,9 +79,31 @@ def purge_expired(context: ApplyContext, command: PurgeExpiredJobs) -> Reply:
             wait_ms = min(max((command.now_ms - at_ms) // 10, _RECHECK_MS_MIN), _RECHECK_MS_MAX)
             expiries.add_at(txn, context.effects, job_id, command.now_ms + wait_ms)
         else:
-            forget_finished(context, context.take_done(job))
+            _expire(context, job, command.now_ms)
             count += 1
     return Reply(count=count)
+
+
+def _expire(context: ApplyContext, job: JobState, now_ms: int) -> None:
+    """Delete a job. Leave a tombstone if its idempotency key, or its start under a rate per key, must be remembered for longer."""
+    until_ms = kept_until_ms(job)
+    if until_ms <= now_ms:
+        forget_finished(context, context.take_done(job))
+        return
+    with context.key_index().keeping_last_start(job):
+        forget_finished(context, context.take_done(job))
+    tombstone = replace(job, status=DISCARDED, version=job.version + 1, updated_at_ms=context.time_ms, keep_until_ms=until_ms)
+    context.txn.put_state(job.job_id, tombstone)
+    context.put_done(FinishedJobRow(tombstone, b"", EXPIRED))
+    expiries.add_at(context.txn, context.effects, job.job_id, until_ms)
+
+
+def _purge_tombstone(context: ApplyContext, tombstone: FinishedJobRow, now_ms: int) -> None:
+    state = tombstone.state
+    if state.keep_until_ms > now_ms:
+        expiries.add_at(context.txn, context.effects, state.job_id, state.keep_until_ms)
+    else:
+        forget_finished(context, context.take_done(state))
 
 
 def _is_needed_by_flow(context: ApplyContext, state: JobState) -> bool:
@@ -109,12 +139,28 @@ def forget_finished(context: ApplyContext, done: FinishedJobRow) -> None:
     if state.status == DISCARDED:
         # This is a tombstone. The discard has already removed the history, updated the counts and emitted the event.
         context.txn.put_state(state.job_id, None)
+        _forget_expiry(context, done)
         return
     drop_attempts(context, state)
-    expiries.remove(context.txn, state, done.job)
+    expiries.remove(context.txn, context.group_state.format, state, done.job)
     if done.result:
         free_result_blob(context.txn, context.effects, done)
     context.forget("purge", state, done.job)
+
+
+def drop_tombstone(context: ApplyContext, tombstone: JobState) -> None:
+    """Delete the rows of an expired tombstone whose id is being used again. The caller overwrites its state."""
+    _forget_expiry(context, context.done_row(tombstone))
+    context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
+
+
+def _forget_expiry(context: ApplyContext, tombstone: FinishedJobRow) -> None:
+    """Delete what refers to a tombstone, if `_expire` has left it."""
+    if tombstone.error == EXPIRED:
+        state = tombstone.state
+        context.txn.delete(keys.SCHEDULES, expiry_key(context.group, state.keep_until_ms, state.job_id))
+        if state.job_key:
+            context.key_index().forget_start(state)
 
 
 def _delete_done(context: ApplyContext, removed: list[bytes], head: int, start: bytes) -> None:

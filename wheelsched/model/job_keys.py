@@ -87,6 +87,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `spread`: the time that does not count towards a new job's start deadline (format 6).
     `debounces`: takes the place of `debounce`, with an item for each unfinished job, because each task is debounced apart (format 8).
     `replaced`: the jobs that were replaced after they had started (format 8).
+    `has_task_lists`: each of the jobs is also in its task's list (`job_key_tasks.py`, format 9).
     """
 
     newest: bytes = b""  # job id
@@ -100,6 +101,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     spread: KeySpread | None = None
     debounces: tuple[tuple[bytes, int], ...] = ()
     replaced: tuple[ReplacedJob, ...] = ()
+    has_task_lists: bool = False
 
     @property
     def waiting_holder(self) -> bytes:

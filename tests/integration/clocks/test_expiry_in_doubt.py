@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.harness.wrong_clocks import DAY_MS, MINUTE_MS, YEAR_MS, open_site
+from wheelsched.core.errors import JobFinished
 from wheelsched.core.instants import parse_instant
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -48,9 +49,12 @@ async def test_a_leap_deletes_no_earlier_key_and_no_job_that_the_rewind_brings_b
         await site.set_clocks(YEAR_MS)
         await site.complete(claimed)
         await site.set_clocks(YEAR_MS + 2 * MINUTE_MS)
-        assert await stored(site) == {keyed, skipped} and (await site.job(skipped))["status"] == "SKIPPED"
+        assert await stored(site) == ({skipped} if fields else {keyed, skipped}) and (await site.job(skipped))["status"] == "SKIPPED"
         await site.correct_clocks()
         assert (await site.job(skipped))["status"] == "SCHEDULED"
+        if fields:  # the job's own retention has ended on the steady clock, but its key remains
+            with pytest.raises(JobFinished):
+                await site.call("POST", "/v1/jobs", {"queue": "q", **fields}, Idempotency_Key="k")
 
 
 async def test_a_run_that_is_discarded_after_a_downtime_can_be_backfilled_again():

@@ -14,7 +14,7 @@ from wheelsched.model import keys
 from wheelsched.worker import App
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
-SDK_KEY_S = 14 * MINUTE_S  # how long the key that the SDK generates keeps a job
+SDK_KEY_S = 14 * MINUTE_S  # how long the key that the SDK generates is remembered
 
 
 @pytest.fixture
@@ -50,8 +50,8 @@ async def assert_kept_for(node, job, seconds):
         ({"retention_s": HOUR_S}, "succeeded", HOUR_S),
         ({"retention_s": HOUR_S}, "cancelled", HOUR_S),
         ({"retention_s": timedelta(days=40)}, "succeeded", 40 * DAY_S),
-        ({"retention_s": 0}, "succeeded", SDK_KEY_S),
-        ({"retention_s": 0, "idempotency_key": "mine"}, "succeeded", DAY_S),
+        ({"retention_s": 0}, "succeeded", MINUTE_S),
+        ({"retention_s": 0, "idempotency_key": "mine"}, "succeeded", MINUTE_S),
         ({"retention_s": 0}, "fatal_failure", 90 * DAY_S),
         ({"dead_retention_s": HOUR_S}, "fatal_failure", HOUR_S),
         ({"dead_retention_s": 100 * DAY_S}, "fatal_failure", 100 * DAY_S),
@@ -62,7 +62,8 @@ async def test_how_long_a_job_is_kept(node, options, outcome, kept_s):
     job = await node.client.jobs.create("q", **options)
     await run(node, outcome=outcome)
     await assert_kept_for(node, job, kept_s)
-    assert not all_rows(node.store)[keys.SCHEDULES]
+    await node.advance(s=DAY_S if "idempotency_key" in options else SDK_KEY_S)
+    assert not all_rows(node.store)[keys.SCHEDULES] and not all_rows(node.store)[keys.STATE]
 
 
 async def test_a_waiting_caller_has_a_minute_to_read_the_result_even_across_a_restart(node):

@@ -40,3 +40,12 @@ def test_a_job_key_collapses_delayed_rows_that_an_idempotency_key_rejects(node, 
     node.advance(s=60)
     assert [end.result for end in node.work_off(store["app"])] == ["shipped order 7"]
     assert len(store["outbox"].rejected()) == rejected_count
+
+
+def test_a_relayed_job_expires_on_time_and_a_repeat_of_its_row_counts_as_delivered(node, store):
+    for _ in range(2):
+        add(store, 7, idempotency_key="7", retention_s=3_600)
+        assert Relay(store["outbox"], node.client).flush() == 1
+        node.work_off(store["app"])
+        node.advance(s=7_200)
+        assert (node.jobs(), store["outbox"].rejected()) == ([], [])

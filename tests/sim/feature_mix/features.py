@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from tests.harness.calling import Answer, Calling
 from tests.harness.history import instant_ms
+from tests.sim.feature_mix.shared_keys import SharedKeys
 from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
 from tests.sim.feature_mix.surroundings import Restart, SecondTenant
 from wheelsched.core.instants import format_instant
@@ -998,4 +999,5 @@ FEATURES: Final = (
     NamedTasks,
     SecondTenant,
     Restart,
+    SharedKeys,
 )

@@ -13,16 +13,20 @@ from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     Cancel,
+    DiscardJob,
     EntryPayload,
     ExpireAttempt,
     PauseQueue,
+    PurgeExpiredJobs,
     PurgeFinishedJobs,
     PutQueue,
+    RaiseFormat,
     ReleaseLease,
     RunNow,
     UpdateJob,
 )
 from wheelsched.model.effects import QueueChanged
+from wheelsched.model.expiries import parse_expiry_key
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Outcome, Status
@@ -238,3 +242,17 @@ def test_a_transaction_reads_what_the_store_holds_after_its_write(
         assert txn.get(keys.DONE, one) == rows.get(one)
     reader.write(txn.writes, txn.ranges)
     assert reader.families[keys.DONE] == rows
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+def test_a_job_that_finished_in_format_8_stays_for_its_key_and_leaves_no_entry_behind(is_discarded):
+    group = EngineGroup()
+    group.state.format = 8
+    job = must(group.do(a_completion(group.running(fingerprint=bytes(16), retention_ms=0))))
+    group.do(RaiseFormat(9))
+    assert [parse_expiry_key(key) for key in group.reader.families[keys.SCHEDULES]] == [(NOW_MS + KEEP_KEYED_MS, job.job_id)]
+    group.advance(KEEP_KEYED_MS)
+    purge = PurgeExpiredJobs(group.now_ms, ((group.now_ms, job.job_id),), ((job.job_id, job.version),))
+    group.do(DiscardJob(job.job_id, job.tenant, finished=True) if is_discarded else purge)
+    assert group.seen(job) is (Status.DISCARDED if is_discarded else None)
+    assert not group.reader.families[keys.SCHEDULES]

@@ -90,12 +90,26 @@ def test_a_job_that_two_tasks_replace_gets_no_attempt_after_either_has_started(s
     assert (group.seen(old), error_type(group, old)) == (Status.CANCELLED, "replaced")
 
 
-@pytest.mark.parametrize(("outcome", "status"), [(Outcome.SUCCEEDED, Status.SUCCEEDED), (Outcome.FATAL_FAILURE, Status.DEAD)])
-def test_a_replaced_job_may_finish_its_attempt(outcome, status):
+def test_a_replaced_job_may_finish_its_attempt():
     group = EngineGroup()
     old = group.claim(must(group.do(keyed("old"))))
     group.claim(must(group.do(keyed("new"))))
-    assert must(group.do(a_completion(old, outcome))).status == status
+    assert must(group.do(a_completion(old))).status == Status.SUCCEEDED
+
+
+@pytest.mark.parametrize("end", ["failure", "expiry", "timeout", "fatal"])
+@pytest.mark.parametrize(
+    ("format_version", "has_started", "status"), [(9, True, Status.CANCELLED), (9, False, Status.DEAD), (8, True, Status.DEAD)]
+)
+def test_a_job_leaves_no_dead_letter_once_its_successor_has_started(end, format_version, has_started, status):
+    group = EngineGroup()
+    group.state.format = format_version
+    old = group.claim(must(group.do(replace(keyed("old"), spec=encode_spec(JobSpec(max_attempts=1))))))
+    new = must(group.do(keyed("new")))
+    if has_started:
+        group.do(a_completion(group.claim(new)))
+    assert must(group.do(a_completion(old, Outcome.FATAL_FAILURE) if end == "fatal" else ENDS[end](old))).status == status
+    assert bool(group.do(c.Redrive(old.job_id, old.tenant)).refusal) == (status is Status.CANCELLED)
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])

@@ -1,4 +1,4 @@
-"""The engine agrees with the model of format 8's rules before and after the switch, with the compiled code and without it."""
+"""The engine agrees with the model of the rules of formats 8 and 9 before and after each switch, with the compiled code and without it."""
 
 from collections import Counter
 
@@ -10,6 +10,8 @@ from wheelsched.engine import fast_path
 SITUATIONS = {
     "another task is left alone",
     "a replaced job is not retried",
+    "a replaced job dies",
+    "a replaced job leaves no dead letter",
     "a start ends a waiting retry",
     "a child stops its parent",
     "a parent runs regardless",

@@ -46,7 +46,7 @@ class QueuePut(RequestModel, kw_only=True):
         "How many jobs with the same `job_key` may start per second. Their starts are evenly spaced, and other keys are not delayed.",
         title="Starts per second per job key", flag="--rate-per-key", ge=limits.RATE_PER_S_MIN, le=limits.RATE_PER_KEY_PER_S_MAX,
         waits=True,
-        details="Retries count too. A key's last job is kept for one interval, whatever its retention, and discarding it lets the next "
+        details="Retries count too. A key's last start is remembered, whatever the retention, but discarding its job lets the next "
         "job start at once.",
     )] | UnsetType | None = UNSET
     rate_burst: Annotated[int, setting(

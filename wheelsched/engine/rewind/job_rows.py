@@ -13,6 +13,7 @@ from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.rewind.job_times import JobClock
 from wheelsched.model import keys
 from wheelsched.model.effects import JobsChanged
+from wheelsched.model.expiries import EXPIRED, expiry_key
 from wheelsched.model.flows import decode_flow, encode_flow, flow_key, is_flow, is_parked_flow
 from wheelsched.model.job_keys import KeySpread
 from wheelsched.model.rows import JobState, decode_attempt, decode_spec, done_key_of, due_at_ms, encode_row, run_instant_ms, split_job
@@ -61,7 +62,10 @@ def _correct_finished(context: ApplyContext, clock: JobClock, before: JobState) 
         if after.run is not None and after.run.schedule_id and after.status != DISCARDED:
             context.drop_run(before)
             txn.put(keys.SCHEDULES, keys.run_key(group, after.run.schedule_id, after.fire_at_ms, run_instant_ms(after), after.job_id), b"")
-    expiries.remove(txn, done.state, done.job)
+    expiries.remove(txn, context.group_state.format, done.state, done.job)
+    if before.status == DISCARDED and done.error == EXPIRED:
+        txn.delete(keys.SCHEDULES, expiry_key(group, before.keep_until_ms, before.job_id))
+        expiries.add_at(txn, context.effects, after.job_id, after.keep_until_ms)
     context.put_done(replace(done, state=after))
     txn.put_state(after.job_id, after)
     return after

@@ -19,7 +19,7 @@ from wheelsched.model.effects import RewindChanged
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rewinds import REWINDS_REMEMBERED, Rewinding
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import JobState, decode_spec, task_of
 
 
 @rule(BeginRewind)
@@ -81,8 +81,9 @@ def correct_first(context: ApplyContext, commands: Sequence[Any]) -> None:
         elif isinstance(command, CreateWithKey) and command.job_key:
             digest = key_digest(command.tenant, command.queue, command.job_key)
             job_rows.correct_job_key(context, digest)
-            if command.on_conflict >= OnConflict.REPLACE and context.key_index().row(digest).job_count <= REPLACED_JOBS_MAX:
-                for job in list(context.key_index().newest_first(digest)):
+            if command.on_conflict >= OnConflict.REPLACE:
+                count, jobs = context.key_index().candidates(digest, task_of(decode_spec(command.spec)))
+                for job in list(jobs) if count <= REPLACED_JOBS_MAX else ():
                     _correct(context, job.job_id)
 
 

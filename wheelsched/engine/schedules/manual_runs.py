@@ -35,7 +35,7 @@ from wheelsched.model.schedules import Run, SuccessorOccurrence
 def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
     """Start a manual run of a schedule, either now or at the requested time."""
     if (existing := context.txn.state(command.job_id)) is not None:
-        return created_again(existing, command.fingerprint)
+        return created_again(context, existing, command.fingerprint)
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
         return schedule_not_found(command.name)

@@ -5,8 +5,10 @@ Linked jobs are always in one group, so that group's leader can follow the links
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from enum import Enum
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -18,6 +20,8 @@ from wheelsched.core.limits import REPLACED_JOBS_MAX
 from wheelsched.model import keys
 from wheelsched.model.fan_out import ParentRow, decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import is_flow
+from wheelsched.model.job_key_tasks import TaskListReader, task_digest
+from wheelsched.model.job_keys import decode_key_row, key_row_key
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import covers
@@ -46,11 +50,12 @@ class JobChange(Enum):
 
 
 class LinkQuery(msgspec.Struct, frozen=True):
-    """Who wants to make which change."""
+    """Who wants to make which change. For a replacement, `tasks` has the `(queue, job key, task)` of each new job."""
 
     tenant: str
     token_queues: tuple[str, ...]
     change: JobChange
+    tasks: tuple[tuple[str, str, str], ...] = ()
 
 
 _ByJob = dict[bytes, str]
@@ -97,15 +102,34 @@ class LinkedJobs:
     async def _of_keys_here(self, query: LinkQuery, groups: Sequence[int], job_keys: list[QueueAndKey]) -> _ByKey:
         self._leaders.require(*groups)
         walk, found = _LinkWalk(self._store, self._jobs, self._leaders, query), []
+        tasks: defaultdict[QueueAndKey, set[str]] = defaultdict(set)
+        for queue, key, task in query.tasks:
+            tasks[queue, key].add(task)
         async for queue, key in paced(job_keys, query.tenant):
-            places = await self._jobs.listing.first(JobFilter(query.tenant, queue, job_key=key), groups, None, REPLACED_JOBS_MAX)
-            async for place in paced(places, query.tenant):
-                job = self._jobs.state_here(query.tenant, keys.parse_place(place)[2])
+            job_ids = await self._replaceable_ids(query.tenant, groups, queue, key, tasks[queue, key] or {""})
+            async for job_id in paced(job_ids, query.tenant):
+                job = self._jobs.state_here(query.tenant, job_id)
                 if job is not None and self._jobs.status_here(job) in _WAITING and (obstacle := await walk.obstacle(job)):
                     found.append(((queue, key), obstacle))
                     break
         self._leaders.require(*groups)
         return found
+
+    async def _replaceable_ids(self, tenant: str, groups: Sequence[int], queue: str, key: str, tasks: set[str]) -> list[bytes]:
+        """Return the ids of a key's jobs that new jobs of these tasks may replace, and perhaps of some others."""
+        digest = key_digest(tenant, queue, key)
+        if (group := self._group_of(digest)) not in groups:
+            return []
+        job_ids: list[bytes] = []
+        has_task_lists = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest))).has_task_lists
+        if has_task_lists:
+            lists = TaskListReader(self._store.get, group)
+            async for task in paced(sorted(tasks | {""}), tenant):
+                job_ids += islice(lists.newest_first(lists.head(digest, task_digest(task))), REPLACED_JOBS_MAX)
+        if "" in tasks or not has_task_lists:
+            places = await self._jobs.listing.first(JobFilter(tenant, queue, job_key=key), groups, None, REPLACED_JOBS_MAX)
+            job_ids += [keys.parse_place(place)[2] for place in places]
+        return list(dict.fromkeys(job_ids))
 
 
 class _LinkWalk:

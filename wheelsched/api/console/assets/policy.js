@@ -6,6 +6,7 @@ import { html } from "./parts.js";
 
 const DEFAULT_RETRY = { max_attempts: 6, initial_backoff_s: 10, max_backoff_s: 600, factor: 2 };
 const DEAD_RETENTION_S = 90 * 86_400;
+const OWN_RETENTION_S_MIN = 60;
 const NO_TIMEOUT_S = 3_153_600_000;
 
 /** Returns a queue's settings, or undefined while they are unknown. A token may be unable to read them. */
@@ -45,7 +46,8 @@ export function templateRetry({ retry, target }, settings) {
 /** Describes how long a job or a template's runs are kept, as far as that is known. */
 export function retention({ retention_s, dead_retention_s }, settings) {
   const line = (own, usual, when, source) =>
-    (own ?? usual) != null && html`<p>${exactDuration(own ?? usual)} ${when} ${own == null && html`<span class="muted">(${source})</span>`}</p>`;
+    (own ?? usual) != null &&
+    html`<p>${exactDuration(own == null ? usual : Math.max(own, OWN_RETENTION_S_MIN))} ${when} ${own == null && html`<span class="muted">(${source})</span>`}</p>`;
   const usualDead_s = settings && Math.max(DEAD_RETENTION_S, settings.retention_s);
   const lines = [
     line(retention_s, settings?.retention_s, "once finished", "the queue's setting"),
