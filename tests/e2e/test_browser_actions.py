@@ -584,6 +584,18 @@ async def test_a_due_job_is_edited_and_its_copy_keeps_its_options(page, tenant):
     ] * 2
 
 
+async def test_a_copy_leaves_to_its_function_and_its_queue_what_the_original_did(page, tenant):
+    client, open_at = tenant
+    await client.queues.put("mail", retry={"delays_s": [5]})
+    job = await client.jobs.create("mail")
+    await finish(client, "mail")
+    user = await open_at(f"jobs/{job.job_id}")
+    await user.press("Enqueue a copy…")
+    await user.press("Enqueue")
+    await user.sees("Enqueued the copy.")
+    assert (await client.claim("mail", wait_s=30))[0].defaulted == ("retry", "timeout_s")
+
+
 async def test_a_backfill_repeats_deleted_runs_only_if_asked(page, tenant):
     client, open_at = tenant
     await client.schedules.put("daily", "reports", cron="0 3 * * *")

@@ -67,6 +67,7 @@ async def test_a_job_comes_back_field_by_field() -> None:
             "target": {"type": "task"},
             "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600},
             "timeout_s": 3600,
+            "defaulted": ["retry", "timeout_s"],
             "labels": {},
             "version": 1,
             "attempt": 0,

@@ -51,6 +51,19 @@ async def test_a_copy_keeps_the_retention(node, command):
     assert (await node.client.claim("q"))[0].retention_s == 0
 
 
+@pytest.mark.parametrize("is_bulk", [False, True])
+@pytest.mark.parametrize("given", [{}, {"timeout_s": 3_600}, {"retry": {"max_attempts": 6}}])
+async def test_a_copy_leaves_to_its_function_and_its_queue_what_the_original_did(node, command, given, is_bulk):
+    job = await node.client.jobs.create("q", **given)
+    await node.client.jobs.cancel(job.job_id)
+    selection = ("--queue", "q", "--status", "CANCELLED", "--keep-time", "--yes") if is_bulk else (job.job_id,)
+    assert (await command("jobs", "copy", *selection))[0] == 0
+    await node.client.queues.set("q", retry={"max_attempts": 2})
+    (copy,) = await node.client.claim("q")
+    assert set(copy.defaulted) == {"retry", "timeout_s"} - given.keys()
+    assert copy.max_attempts == (6 if "retry" in given else 2)
+
+
 async def test_why_shows_the_cause_of_a_dead_or_cancelled_job(node, command):
     jobs = node.client.jobs
     replaced, _ = [await jobs.create("q", job_key="k", on_conflict="replace") for _ in range(2)]

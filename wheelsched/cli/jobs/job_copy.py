@@ -139,7 +139,7 @@ def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, disca
     shown = session.remote.call_json(jobs.get, job_id, fetch_blob=False)
     _check_original(shown, discard)
     original = jobs.get(job_id, fetch_blob=False)
-    options = _options_of(original)
+    options = {name: value for name, value in _options_of(original).items() if name not in shown.get("defaulted", ())}
     stored = download_payload(session.remote, job_id) if original.payload_ref else bytes(original.payload_raw)
     if (call := without_envelope(stored)) is not None:
         if payload is None and "args" not in exact_json.read(call):

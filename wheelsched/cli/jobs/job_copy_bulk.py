@@ -35,7 +35,7 @@ _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RETRYING", "RUNNING")
 _GROUPS_SHOWN: Final = 20
 _BLOBS_REMEMBERED: Final = 1_024
 # The starts of the names of the queue settings that restrain or hide jobs. Copies must not arrive before them.
-_GUARDS: Final = ("paused", "private", "ordered_keys", "max_concurrency", "rate_", "callback_rewrites")
+_GUARDS: Final = ("paused", "private", "ordered_keys", "max_concurrency", "rate_", "callback_rewrites", "retry")
 
 
 @dataclass(frozen=True, slots=True)

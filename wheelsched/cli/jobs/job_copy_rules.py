@@ -94,7 +94,8 @@ class CopyRules:
 
     def request(self, job: OriginalJob, due_at: str) -> bytes:
         """Return the batch item that creates a job's copy. It lacks the `payload_ref`, because a blob must be uploaded again."""
-        item: dict[str, object] = {name: job.raw[name] for name in _KEPT if name in job}
+        defaulted = job["defaulted"] or ()  # The copy's function or queue decides these, as for the original.
+        item: dict[str, object] = {name: job.raw[name] for name in _KEPT if name in job and name not in defaulted}
         if self.keep_time:
             item["run_at"] = due_at
         if "start_deadline_s" in job and "started_at" not in job:  # a job that has started has met its deadline

@@ -544,6 +544,13 @@ class Job(ResponseModel, kw_only=True):
     retention_s: float | UnsetType = UNSET
     dead_retention_s: float | UnsetType = UNSET
     labels: dict[str, str]
+    defaulted: (
+        Annotated[
+            list[Literal["retry", "timeout_s"]],
+            Meta(description="The options that nobody has given. Leave them out of a copy, so that its function or queue can set them."),
+        ]
+        | UnsetType
+    ) = UNSET
     version: Annotated[int, Meta(description="Starts at 1, and grows with every change. Becoming due is not a change.")]
     attempt: Annotated[int, Meta(description="The current attempt's number, or 0 before the first.")]
     attempt_base: Annotated[int, Meta(description="The attempts before the job's last redrive. It is absent if 0.")] | UnsetType = UNSET

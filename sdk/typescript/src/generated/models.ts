@@ -1174,6 +1174,8 @@ export interface Job {
   retentionS?: number;
   deadRetentionS?: number;
   labels: Record<string, string>;
+  /** The options that nobody has given. Leave them out of a copy, so that its function or queue can set them. */
+  defaulted?: Array<"retry" | "timeout_s">;
   /** Starts at 1, and grows with every change. Becoming due is not a change. */
   version: number;
   /** The current attempt's number, or 0 before the first. */

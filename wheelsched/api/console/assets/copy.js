@@ -55,11 +55,14 @@ const COPY = defineAction("copy-job", {
   `,
   async submit(values, { send, subject: { job, payload, isCelery, lacksArguments }, changed }) {
     if (lacksArguments && values.payload === payload) throw fieldError("payload", 'Add the task\'s "args" or "kwargs" to the payload.');
+    // The copy's function or queue decides what nobody gave the original.
+    const isGiven = (name) => !job.defaulted?.includes(name);
+    const retry = isGiven("retry") ? { ...job.retry, ...(job.retry.for_s != null && { max_attempts: undefined }) } : undefined;
     const { job_id } = await createJob(send, values, {
       labels: { ...job.labels, ...(isCelery && { retry: undefined }) },
       target: { ...job.target, timeout_s: undefined },
-      ...(!changed("delays_s") && { retry: { ...job.retry, ...(job.retry.for_s != null && { max_attempts: undefined }) } }),
-      timeout_s: job.timeout_s,
+      ...(!changed("delays_s") && { retry }),
+      timeout_s: isGiven("timeout_s") ? job.timeout_s : undefined,
     });
     return { text: values.discard ? await discardOriginal(send, job) : "Enqueued the copy.", next: `jobs/${job_id}` };
   },
