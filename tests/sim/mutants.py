@@ -281,7 +281,7 @@ def ends_its_node(self: OccurrenceLoop, item: Any, schedule: str, error: str) ->
     raise RuntimeError(error)
 
 
-def numbers_nothing(self: RequestForwarder) -> int:
+def numbers_nothing(self: RequestForwarder, *_: object) -> int:
     return 0
 
 
@@ -376,7 +376,7 @@ BUGS: Final = (
     Bug("change keeps a run decided ahead", ((definitions_module, "undo_ahead", keeps_run_decided_ahead),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((OccurrenceCalculator, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((OccurrenceLoop, "_retry_later", ends_its_node),), (("schedules", 30),)),
-    Bug("change sent again without its number", ((RequestForwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
+    Bug("change sent again without its number", ((RequestForwarder, "_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),
