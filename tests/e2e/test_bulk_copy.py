@@ -258,7 +258,7 @@ def test_a_callback_is_never_copied_with_its_masks(client, copy, tmp_path):
     client.jobs.cancel(job.job_id)
     (token_file := tmp_path / "token").write_text(client.tokens.create("ops", scopes=["read", "produce"]).token)
     for selection in (("--queue", "mail", "--yes"), (job.job_id,)):
-        assert "it is a callback whose query or headers are hidden" in copy(*selection, "--token-file", token_file, code=1)
+        assert "it is a callback whose path, query or headers are hidden" in copy(*selection, "--token-file", token_file, code=1)
     assert len(client.jobs.list()) == 1
 
 

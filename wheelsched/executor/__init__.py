@@ -8,7 +8,7 @@ Guarantees:
 - Every request ends in one of the outcomes in `outcomes.py` within the job's `timeout_s`, whatever the receiver does.
 - It never connects to a forbidden address. The check runs when the socket is created (`connections/dialer.py`).
 - A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
-- A token, a proxy password or, in an error, a target's secret that a response repeats is not stored (`masking.py`, `oauth_responses.py`).
+- An authorization, a proxy password or, in an error, any secret that a response repeats is not stored (`masking.py`, `oauth_responses.py`).
 - A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`connections/dns.py`).
 - New connections to one server take turns, so that they do not overflow its backlog (`connections/server_turns.py`).
 - A bad job or batch fails alone and never ends the process (`runtime/error_boundary.py`).

@@ -20,11 +20,11 @@ def is_success(result: Result) -> bool:
 def secrets_to_mask(secret_headers: Iterable[tuple[str, str]], target: StoredCallbackTarget | None, result: Result) -> list[str]:
     """Return what to mask in `result`, given the names and values of the request's secret headers, and its target.
 
-    These may also hold an identifier, such as an account's, which programs read from the job's result. So a successful response is stored
-    unchanged, and the node masks the target's own values when it shows that result (`api/codec/redaction.py`).
+    These may also hold an identifier, such as an account's, which programs read from the job's result. So a successful response loses
+    only an authorization, and the node masks the target's own values when it shows that result (`api/codec/redaction.py`).
     """
     if is_success(result):
-        return []
+        return header_secrets(header for header in secret_headers if header[0].lower().endswith("authorization"))
     return header_secrets(secret_headers) + ([] if target is None else target_secrets(target.url, target.headers, in_success=False))
 
 

@@ -178,7 +178,7 @@ class CallbackSender:
                 raise BlobStoreDown from None
             result = failure_of(error, progress, job.timeout_s, job)
             without_frames(error)
-        is_safe = is_success(result) and not progress.token and not self._proxy.password
+        is_safe = is_success(result) and not (progress.token or progress.secret_headers or self._proxy.password)
         return result if is_safe else self._mask(result, progress, job.target)
 
     async def _call(self, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:

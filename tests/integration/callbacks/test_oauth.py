@@ -144,6 +144,7 @@ async def test_a_token_that_the_receiver_echoes_is_masked(shop, reply):
     ("header", "value", "status", "stored"),
     [
         ("Authorization", "Bearer 12345678", 401, "got ********"),
+        ("Authorization", "Bearer 12345678", 200, "got ********"),
         ("X-Project-Key", "12345678", 200, "got 12345678"),
         ("X-Account", "12345678", 403, "got ********"),
         ("X-Api-Key", "1234567", 403, "got 12345678"),

@@ -76,7 +76,7 @@ async def test_invalid_rules_are_rejected_with_their_place():
 
 @pytest.mark.parametrize("private", [False, True])
 async def test_a_change_needs_read_and_operate_and_is_audited_in_full(tmp_path, private):
-    settings = {"private": private, "callback_rewrites": [RULE | {"from": "https://a/" + "x" * 2_000}, RULE]}
+    settings = {"private": private, "callback_rewrites": [RULE | {"from": "https://a" + "/x" * 1_000}, RULE]}
     async with open_callers(tmp_path) as callers:
 
         async def put(body, *scopes, **options):

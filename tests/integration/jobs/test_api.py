@@ -40,6 +40,7 @@ JOB_FIELDS = [
     "retry",
     "timeout_s",
     "labels",
+    "defaulted",
     "version",
     "attempt",
     "created_at",
@@ -346,6 +347,7 @@ async def test_a_patch_changes_what_it_names() -> None:
         changes = {"delay_s": 60, "payload": [2], "priority": "bulk", "retry": {"max_attempts": 2}, "timeout_s": 5, "labels": {"c": "d"}}
         answer = await api.call("PATCH", path, changes, If_Match='"v1"')
         assert answer.status == 200 and answer.headers["etag"] == '"v2"'
+        assert job.pop("defaulted") == ["retry", "timeout_s"]
         assert answer.json == job | {
             "run_at": "2027-01-15T08:01:00Z",
             "fire_at": "2027-01-15T08:01:00Z",

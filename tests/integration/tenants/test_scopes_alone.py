@@ -32,7 +32,8 @@ from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSessi
 pytestmark = pytest.mark.slow
 
 CONTENT, SECRET = "xyzzy", "frobozz"
-QUERY = f"?order=12345678&api_key={SECRET}%2Fquery"
+PATH = f"/{SECRET}12345678x/{SECRET}-in-the-path"
+QUERY = f"{PATH}?order=12345678&api_key={SECRET}%2Fquery"
 HEADERS = {"Authorization": f"Bearer {SECRET}/bearer", "X-Custom": f"{SECRET}-custom", "Cookie": f"a=1; id={SECRET}-cookie"}
 CLAIMS = {"POST /v1/claims", "POST /v1/queues/{queue}:claim", "GET /v1/blobs/{payload_ref}"}
 BY_LEASE = {"GET /v1/jobs/{job_id}", "GET /v1/jobs/{job_id}/result"}
@@ -40,10 +41,11 @@ _tenant_numbers = count()
 
 
 def echo(request):
-    """Respond with the status that the path names, and repeat the request whole and in parts."""
+    """Respond with the status that the path names, and repeat the request whole and in parts. A result would keep the path."""
+    url = request.path.replace(f"/200{PATH}", "/200")
     parts = {"key": f"{SECRET}/query", "token": f"{SECRET}/bearer", "cookie": f"{SECRET}-cookie", "custom": HEADERS["X-Custom"]}
-    body = json.dumps({"order": "12345678", "url": request.path, **parts}).encode()
-    head = f"HTTP/1.1 {request.path[1:4]} Echo\r\nLocation: /login?next={quote(request.path, safe='')}\r\nContent-Length: {len(body)}"
+    body = json.dumps({"order": "12345678", "url": url, **parts}).encode()
+    head = f"HTTP/1.1 {request.path[1:4]} Echo\r\nLocation: /login?next={quote(url, safe='')}\r\nContent-Length: {len(body)}"
     return f"{head}\r\nContent-Type: text/plain; key={parts['key']}\r\nConnection: close\r\n\r\n".encode() + body
 
 
@@ -81,6 +83,8 @@ class Team:
         self.blob = (await self.ok("POST", "/v1/blobs", CONTENT))["payload_ref"]
         for name, template in (("plain", self.callback(200)), ("flow", {"queue": "orders", **flow})):
             await self.ok("PUT", f"/v1/schedules/{name}", {"cron": "0 0 29 2 *", "job_template": template | {"payload": CONTENT}})
+        rewrite = {"from": f"https://old.example.com{PATH}", "to": f"https://new.example.com{PATH}"}
+        await self.ok("PATCH", "/v1/queues/orders", {"callback_rewrites": [rewrite]})
         await self.ok("PUT", "/v1/sinks/1", {"url": f"{self.receiver.url}/400{QUERY}", "headers": HEADERS, "queues": ["none"]})
         return self
 
@@ -148,7 +152,7 @@ async def test_a_viewer_the_audit_log_and_the_nodes_log_have_no_secret(tmp_path,
             with_content, with_secret = await call_every_route(callers, receiver, ["read"])
             audit = (await callers.call("GET", "/v1/audit")).text
     assert "GET /v1/jobs" in with_content and not with_secret
-    assert "/400?hidden" in audit and SECRET not in audit + repr(logs)
+    assert "/400/…hidden…/…hidden…?hidden" in audit and SECRET not in audit + repr(logs)
 
 
 async def test_only_an_operator_sees_the_secrets_and_a_result_keeps_its_ids(tmp_path, receiver):
@@ -158,6 +162,8 @@ async def test_only_an_operator_sees_the_secrets_and_a_result_keeps_its_ids(tmp_
         result = f"/v1/jobs/{team.jobs[200]}/result"
         for path in (result, f"/v1/jobs/{team.jobs[400]}", "/v1/schedules/plain", "/v1/schedules/flow", "/v1/sinks/1"):
             assert HEADERS["X-Custom"] in (await callers.call("GET", path, token=operator)).text, path
+        for path in (f"/v1/jobs/{team.jobs[400]}", "/v1/schedules/plain", "/v1/sinks/1", "/v1/queues/orders"):
+            assert PATH in (await callers.call("GET", path, token=operator)).text, path
         body = json.loads((await callers.ok("GET", result, token=viewer))["body"])
         assert (body["order"], body["custom"]) == ("12345678", "*" * len(HEADERS["X-Custom"]))
 
@@ -169,7 +175,13 @@ async def test_a_target_that_was_read_with_its_masks_cannot_be_stored(tmp_path, 
         target = (await callers.ok("GET", f"/v1/jobs/{team.jobs[400]}", token=viewer))["target"]
         template = (await callers.ok("GET", "/v1/schedules/flow", token=viewer))["job_template"]
         sink = await callers.ok("GET", "/v1/sinks/1", token=viewer)
+        rewrites = (await callers.ok("GET", "/v1/queues/orders", token=viewer))["settings"]["callback_rewrites"]
+        without_query = target["url"].partition("?")[0]
         for method, path, body in (
+            ("POST", "/v1/jobs", {"queue": "orders", "target": {"type": "http", "url": without_query}}),
+            ("POST", "/v1/jobs", {"queue": "orders", "target": {"type": "http", "url": quote(without_query, safe=":/")}}),
+            ("POST", "/v1/jobs", {"queue": "orders", "target": {"type": "http", "url": f"{receiver.url}?hidden"}}),
+            ("PATCH", "/v1/queues/copy", {"callback_rewrites": rewrites}),
             ("POST", "/v1/jobs", {"queue": "orders", "target": target | {"headers": {}}}),
             ("POST", "/v1/jobs", {"queue": "orders", "target": target | {"url": receiver.url}}),
             ("PUT", "/v1/schedules/copy", {"job_template": template}),

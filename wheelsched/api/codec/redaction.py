@@ -2,8 +2,8 @@
 
 A flow's content is hidden in the same way from a token that lacks the queue of one of its tasks, whatever its scopes.
 
-Without `operate`, a caller sees no callback's query or plain headers, in any queue. Without `read`, it sees no content that it did not
-send, unless it holds a lease.
+Without `operate`, a caller sees no callback's query, plain headers or long path segments, in any queue. Without `read`, it sees no
+content that it did not send, unless it holds a lease.
 
 A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """

@@ -13,7 +13,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.schemas.tenants import AuditActor, AuditEntry, AuditPage
-from wheelsched.core.target_secrets import MASK, masked_query
+from wheelsched.core.target_secrets import MASK, masked_target_url
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.node import Node
 from wheelsched.services.tenants.audit import AuditFilter
@@ -65,7 +65,7 @@ def _without_secrets(value: Any, field: str = "") -> Any:
     if isinstance(value, dict):
         return {name: _without_secrets(item, name) for name, item in value.items() if name not in _HIDDEN}
     if isinstance(value, str) and field in _URL_FIELDS:
-        return masked_query(value)
+        return masked_target_url(value)
     return [_without_secrets(item) for item in value] if isinstance(value, list) else value
 
 

@@ -17,7 +17,7 @@ from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
 from wheelsched.core.schemas.base import check_name, given, ms_of
-from wheelsched.core.schemas.callback_rewrites import check_rewrites
+from wheelsched.core.schemas.callback_rewrites import check_rewrites, masked_rewrites
 from wheelsched.core.schemas.jobs import Retry, check_retry
 from wheelsched.core.schemas.problem import Fault, invalid, refuse
 from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePatch, QueuePauseRequest, QueuePut
@@ -35,10 +35,16 @@ def queue_in_path(request: Request) -> str:
     return request.name
 
 
-def _render(node: Node, view: QueueView) -> Queue:
+def _render(node: Node, request: Request, view: QueueView) -> Queue:
     queue = responses.queue(view, node.upgrade.format)
+    if queue.settings.callback_rewrites and not _sees_rewrites(request):
+        queue.settings.callback_rewrites = masked_rewrites(queue.settings.callback_rewrites)
     queue.warnings = list(ineffective_queue_settings(view.settings, has_auth=not node.access.is_open)) or UNSET
     return queue
+
+
+def _sees_rewrites(request: Request) -> bool:
+    return redaction.sees_all(request) and redaction.may_read(request)
 
 
 async def list_queues(node: Node, request: Request) -> Response:
@@ -54,10 +60,10 @@ async def list_queues(node: Node, request: Request) -> Response:
             sort_keys = [sort_key for sort_key in await _sort_keys(node, request, prefix, order) if sort_key > after]
             views = await node.queues.views(tenant, [sort_key.rpartition(" ")[2] for sort_key in sort_keys[:limit]])
             last = sort_keys[limit - 1] if len(sort_keys) > limit else None
-        rendered: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for view in paced(views, request.tenant)]
+        rendered: list[Any] = [msgspec.Raw(encode(_render(node, request, view))) async for view in paced(views, request.tenant)]
         return encode(QueuePage(queues=rendered, next_cursor=codec.cursor(None if last is None else last.encode())))
 
-    key = ("queues", request.caller.queues, prefix, after, limit)
+    key = ("queues", request.caller.queues, _sees_rewrites(request), prefix, after, limit)
     return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, summary_ttl_s(node, tenant), make)
 
 
@@ -81,7 +87,7 @@ async def get(node: Node, request: Request) -> Response:
     view = await node.queues.view(request.tenant, queue)
     if view is None:
         raise queue_not_found(queue)
-    return ok(_render(node, view))
+    return ok(_render(node, request, view))
 
 
 async def demand(node: Node, request: Request) -> Response:
@@ -129,7 +135,7 @@ async def put(node: Node, request: Request) -> Response:
     settings = checked_settings(model, model)
     moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
     view = await node.queues.put(request.tenant, queue, settings, author=_author(request, model))
-    return await _changed(node, model, view, moves_callbacks)
+    return await _changed(node, request, model, view, moves_callbacks)
 
 
 async def patch(node: Node, request: Request) -> Response:
@@ -143,18 +149,20 @@ async def patch(node: Node, request: Request) -> Response:
         return settings
 
     view = await node.queues.update(request.tenant, queue, change, author=_author(request, model))
-    return await _changed(node, model, view, moves_callbacks)
+    return await _changed(node, request, model, view, moves_callbacks)
 
 
 def _author(request: Request, model: QueuePut) -> AuditAuthor:
     """Return the request's author, with the whole body if it has rewrites. The usual truncation could hide a rule from the audit log."""
-    return replace(request.author, detail=encode(model).decode()) if model.callback_rewrites else request.author
+    if not model.callback_rewrites:
+        return request.author
+    return replace(request.author, detail=encode(replace(model, callback_rewrites=masked_rewrites(model.callback_rewrites))).decode())
 
 
-async def _changed(node: Node, model: QueuePut, view: QueueView, moves_callbacks: bool) -> Response:
+async def _changed(node: Node, request: Request, model: QueuePut, view: QueueView, moves_callbacks: bool) -> Response:
     if moves_callbacks or any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
         await node.tenants.wait_known()
-    return ok(_render(node, view))
+    return ok(_render(node, request, view))
 
 
 def checked_settings(model: QueuePut, request: QueuePut) -> QueueSettings:
@@ -192,4 +200,6 @@ async def resume(node: Node, request: Request) -> Response:
 
 async def _pause(node: Node, request: Request, paused: bool, note: str = "", for_ms: int = 0) -> Response:
     queue = queue_in_path(request)
-    return ok(_render(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note, for_ms=for_ms)))
+    return ok(
+        _render(node, request, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note, for_ms=for_ms))
+    )

@@ -21,7 +21,7 @@ Document = dict[str, Any]
 
 _NOT_SENT: Final = {*Schedule.__struct_encode_fields__, "blobs"} - {*ScheduleCreate.__struct_encode_fields__}
 _HIDDEN: Final = "its payload and its callback's query and headers are hidden, because its queue is private; list it with the operate scope"
-_MASKED: Final = "its callback's query and headers are hidden; list it with the operate scope"
+_MASKED: Final = "its callback's path, query or headers are hidden; list it with the operate scope"
 _STRING_OR_SPACE: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")| ')
 _NAMES_SHOWN: Final = 10
 

@@ -15,6 +15,7 @@ from wheelsched.core.schemas.callbacks import StoredCallbackTarget, fault_of_hea
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.schemas.problem import Fault
 from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
+from wheelsched.core.target_secrets import masked_target_url
 
 REWRITES_MAX: Final = 20
 REWRITES_BYTES_MAX: Final = 16 * 1024
@@ -55,6 +56,11 @@ def store_rewrites(rules: Sequence[CallbackRewrite]) -> StoredRewrites:
 
 def show_rewrites(rules: StoredRewrites) -> list[CallbackRewriteInfo] | UnsetType:
     return [CallbackRewriteInfo(from_=old, to=new, secret_headers=dict(secrets) or UNSET) for old, new, secrets in rules] or UNSET
+
+
+def masked_rewrites[Rule: (CallbackRewrite, CallbackRewriteInfo)](rules: Sequence[Rule]) -> list[Rule]:
+    """Return rules without the parts of their URLs that may be credentials."""
+    return [replace(rule, from_=masked_target_url(rule.from_), to=masked_target_url(rule.to)) for rule in rules]
 
 
 def check_rewrites(rules: Sequence[CallbackRewrite], faults: list[Fault]) -> None:

@@ -10,6 +10,7 @@ import ipaddress
 import re
 from functools import lru_cache
 from typing import Annotated, Final, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -20,7 +21,7 @@ from wheelsched.core.schemas.enums import MethodName, TargetStateName
 from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
-from wheelsched.core.target_secrets import MASK, masked_query
+from wheelsched.core.target_secrets import MASK, PATH_MASK, masked_target_url
 
 # RFC 3986, except that a user, password, fragment or empty port is rejected. An IPv6 zone id (RFC 6874) is accepted here, so that the
 # failed attempt can explain why such an address is not allowed.
@@ -57,7 +58,9 @@ _REFUSED: Final = frozenset(
 )
 _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
 _USER_INFO: Final = re.compile(r"(?<=://)[^/?]*@")
-_IS_MASK: Final = f'is "{MASK}", which responses show in place of a secret; send the real value, which the operate scope can read'
+_MASK_ADVICE: Final = "which responses show in place of a secret; send the real value, which the operate scope can read"
+_IS_MASK: Final = f'is "{MASK}", {_MASK_ADVICE}'
+_ENCODED_PATH_MASK: Final = quote(PATH_MASK)  # as a client's URL parser may send it
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
@@ -141,6 +144,8 @@ def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
 @lru_cache(maxsize=4_096)
 def origin_of(url: str) -> CallbackUrlOrigin:
     """Return the origin of a target URL. Raise `ValueError` with the reason if the URL is not allowed."""
+    if PATH_MASK in url or _ENCODED_PATH_MASK in url:
+        raise ValueError(f'has "{PATH_MASK}", {_MASK_ADVICE}')
     if _VISIBLE.match(url) is None:
         raise ValueError("contains a character that is not visible ASCII; percent-encode it, and write a host name in its xn-- form")
     found = _URL.match(url)
@@ -241,7 +246,7 @@ def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str)
 
 def _without_credentials(url: str) -> str:
     """Return an invalid URL as an error may quote it. The caller is likely to log that error."""
-    return masked_query(_USER_INFO.sub(f"{MASK}@", url))
+    return masked_target_url(_USER_INFO.sub(f"{MASK}@", url))
 
 
 def fault_of_header(name: str, value: str | SecretHeader, seen: set[str]) -> str:

@@ -119,7 +119,8 @@ class AuditActor(ResponseModel, kw_only=True):
 class AuditEntry(ResponseModel, kw_only=True):
     """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `action` is the
     endpoint's `operationId`, and `object` is the name or id of what changed. `detail` is the request body without payloads, text bodies and
-    headers, truncated to 2 KiB unless it has `callback_rewrites`. A search text and the query of a URL read `hidden`.
+    headers, truncated to 2 KiB unless it has `callback_rewrites`. A search text and the query of a URL read `hidden`, and a long segment
+    of its path reads `…hidden…`.
     """
 
     at: Instant

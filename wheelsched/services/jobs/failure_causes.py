@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from wheelsched.core.schemas.callbacks import decode_target
+from wheelsched.core.target_secrets import masked_path
 from wheelsched.model.rows import task_of
 from wheelsched.services.jobs.error_summary import cause_pattern, mask_ids, type_pattern
 from wheelsched.services.result_types import JobRecord
@@ -63,12 +64,25 @@ class FailureCause(NamedTuple):
         return wanted in ids and not any(each[:_EXCEPTION_LENGTH] in exceptions for each in ids)
 
 
+def without_credentials(path: str) -> str:
+    """Return a cause's path for a caller without `operate`. A segment that has been cut may be the start of a credential."""
+    return masked_path(path.rpartition("/")[0] + _ANY_PATH if len(path) == _PATH_LENGTH_MAX else path)
+
+
+def _segment_pattern(segment: str) -> str:
+    """Replace the ids in a segment of a path. Replace all of it if the rest of a credential would be too short to be masked."""
+    pattern = mask_ids(segment)
+    return "#" if masked_path(segment) != segment and masked_path(pattern) == pattern else pattern
+
+
 def _source_and_path(record: JobRecord) -> tuple[str, str]:
     spec, run = record.spec, record.state.run
     if spec.target:
         target = decode_target(spec.target)
         url = urlsplit(target.url)
-        return f"{target.method} {url.scheme}://{url.netloc}", mask_ids(url.path or "/")[:_PATH_LENGTH_MAX]
+        return f"{target.method} {url.scheme}://{url.netloc}", "/".join(map(_segment_pattern, (url.path or "/").split("/")))[
+            :_PATH_LENGTH_MAX
+        ]
     if run is None or task_of(spec):
         return "", ""
     parts = [f"schedule {run.schedule}"] if run.schedule else []

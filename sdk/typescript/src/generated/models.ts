@@ -69,7 +69,8 @@ export interface AuditActor {
 /**
  * One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `action` is the
  * endpoint's `operationId`, and `object` is the name or id of what changed. `detail` is the request body without payloads, text
- * bodies and headers, truncated to 2 KiB unless it has `callbackRewrites`. A search text and the query of a URL read `hidden`.
+ * bodies and headers, truncated to 2 KiB unless it has `callbackRewrites`. A search text and the query of a URL read `hidden`, and a
+ * long segment of its path reads `…hidden…`.
  */
 export interface AuditEntry {
   /** An RFC 3339 timestamp with an offset or Z. */

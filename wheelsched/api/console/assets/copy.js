@@ -19,10 +19,11 @@ export function CopyJobButton({ job }) {
 function refusalOf(job) {
   if (job.payload_ref) return "The payload is a blob, which this form cannot edit. Use the command wheelsched jobs copy.";
   if (!("payload" in job)) return "The queue is private, so this needs a token with the operate scope.";
-  return hasMask(job.target) && "The callback's query or headers are hidden, so this needs a token with the operate scope.";
+  return hasMask(job.target) && "The callback's path, query or headers are hidden, so this needs a token with the operate scope.";
 }
 
-const hasMask = ({ url = "", headers = {} }) => url.endsWith("?hidden") || Object.values(headers).includes("hidden");
+const hasMask = ({ url = "", headers = {} }) =>
+  url.includes("…hidden…") || url.endsWith("?hidden") || Object.values(headers).includes("hidden");
 
 const COPY = defineAction("copy-job", {
   needs: "produce",

@@ -25,7 +25,7 @@ from wheelsched.core.schemas.enums import EventTypeName
 from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.strict_json import encode, shown
-from wheelsched.core.target_secrets import masked_headers, masked_query
+from wheelsched.core.target_secrets import masked_headers, masked_target_url
 from wheelsched.model.commands import DropSink, PutSink
 from wheelsched.model.events import EventFilter, Position, SinkRow
 from wheelsched.node import Node
@@ -171,7 +171,7 @@ async def _render_sinks(node: Node, request: Request, sinks: dict[str, SinkRow])
         infos.append(
             SinkInfo(
                 name=name,
-                url=target.url if sees_all else masked_query(target.url),
+                url=target.url if sees_all else masked_target_url(target.url),
                 types=list(sink.wanted.types) or None,
                 queues=list(sink.wanted.queues) or None,
                 headers=target.headers if sees_all else masked_headers(target.headers),
