@@ -142,7 +142,7 @@ def test_a_rejected_schedule_is_named_and_leaves_no_placeholder(run, node, clien
     assert state_of(client) == []
 
 
-@pytest.mark.parametrize(("private", "hidden"), [(True, "its payload"), (False, "its callback's query")])
+@pytest.mark.parametrize(("private", "hidden"), [(True, "its payload"), (False, "its callback's path, query or headers")])
 def test_hidden_content_is_never_exported_or_stored(run, make_node, tmp_path, private, hidden):
     (admin := tmp_path / "admin").write_text(new_token())
     node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": admin})
