@@ -13,7 +13,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.lossy_proxy import lossy_proxy
 from tests.harness.typescript import install_packed, need_node
 from wheelsched.api.routes import ROUTES
-from wheelsched.client import Backoff, Client, NewJob, NewSchedule
+from wheelsched.client import Backoff, Client, JobFailed, NewJob, NewSchedule
 from wheelsched.core.errors import NotFound, OutcomeUnknown
 from wheelsched.core.tokens import new_token
 
@@ -70,6 +70,22 @@ def dead_flow(c, name):
     flow = json.loads(c.request("POST", "/v1/jobs", {"queue": name, "tasks": {"only": {"queue": name}}}))
     dies(c, name)
     return flow["job_id"]
+
+
+def dead_parent(c, name):
+    job_id = parent(c, name)
+    c.jobs.create(name, parent=job_id)
+    c.jobs.close(job_id)
+    family_dies(c, name)
+    return job_id
+
+
+def family_dies(c, name):
+    """Fail the child, and wait for its parent, which dies a moment later."""
+    dies(c, name)
+    (job_id,) = (job.parent for job in c.jobs.iterate(queue=name) if job.parent)
+    with pytest.raises(JobFailed):
+        c.jobs.wait(job_id, timeout_s=60)
 
 
 def queue(c, name):
@@ -153,6 +169,7 @@ CASES = {
     "redrive": Case("jobs_redrive", dead, *REDRIVE),
     "redrive, and the job dies again": Case("jobs_redrive", dead, *REDRIVE, dies),
     "redrive a flow": Case("jobs_redrive", dead_flow, *REDRIVE, dies),
+    "redrive a parent": Case("jobs_redrive", dead_parent, *REDRIVE, family_dies),
     "clear": Case("jobs_clear", dead_flow, lambda c, name, id: c.jobs.clear(id), "c.jobs.clear(id)", "jobs clear {id} --yes", dies),
     "cancel": Case("jobs_delete", waiting, *CANCEL),
     "cancel, and the job is deleted": Case("jobs_delete", waiting, *CANCEL, is_discarded, is_unknown=True),
