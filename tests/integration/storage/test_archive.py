@@ -75,6 +75,15 @@ async def test_a_job_with_a_large_payload_and_result_is_read_back_from_the_archi
     }
 
 
+async def test_the_line_of_a_job_with_a_large_result_does_not_say_that_it_was_refused(node: DirectNode) -> None:
+    await node.client.jobs.create("q")
+    (claimed,) = await node.client.claim("q")
+    await node.client.complete(claimed.lease_token, result="r" * 70_000)
+    await node.advance(s=31 * DAY_S)
+    (line,) = map(json.loads, archived(node.settings.archive.url))
+    assert (line.get("last_error"), line.get("result"), line["result_size"], list(line["blobs"])) == (None, None, 70_002, ["result"])
+
+
 @pytest.mark.slow
 async def test_a_job_stays_while_its_blob_is_unreachable_and_is_archived_without_one_that_is_lost(tmp_path: Path) -> None:
     async with open_test_node(settings={name: {"url": (tmp_path / name).as_uri()} for name in ("archive", "blobs")}) as node:

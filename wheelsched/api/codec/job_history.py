@@ -218,6 +218,9 @@ def archive_line(jobs: JobService, state: JobState) -> bytes:
     if record is None or record.state.version != state.version:
         return b""
     ended = attempts(record, jobs.transitions(state.job_id)).attempts
-    line = b'%b,"tenant":%b,"attempts":%b}' % (encode(responses.job(record))[:-1], encode(state.tenant), encode(ended))
+    job = responses.job(record)
+    if job.result_size is not UNSET:  # the archive has a copy of the blob, so the API's placeholder and its error would mislead
+        job.result, job.last_error = UNSET, Raw(record.error) if record.error else UNSET
+    line = b'%b,"tenant":%b,"attempts":%b}' % (encode(job)[:-1], encode(state.tenant), encode(ended))
     # Payloads are stored verbatim and may span lines. In JSON a line break can only be white space, so replacing it is safe.
     return line.replace(b"\n", b" ").replace(b"\r", b" ") + b"\n"
