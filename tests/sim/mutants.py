@@ -50,7 +50,7 @@ from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_ro
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
-from wheelsched.runtime.trusted_time import TrustedTime
+from wheelsched.runtime.trusted_time import Doubt, TrustedTime
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.ready.queues import QueueState
@@ -386,7 +386,11 @@ BUGS: Final = (
         ((OccurrenceCalculator, "_has_other_rules", trusts_stored_times), (OccurrenceCalculator, "has_local_times", stores_no_local_times)),
         (("plan other_zones", 5),),
     ),
-    Bug("deletion follows a wrong clock", ((TrustedTime, "expiry_ms", expires_by_wall_time),), (("plan undone_steps", 5),)),
+    Bug(
+        "deletion follows a wrong clock",
+        ((TrustedTime, "expiry_ms", expires_by_wall_time), (Doubt, "size_ms", 0)),
+        (("plan undone_steps", 5),),
+    ),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
     Bug("fencing counter not saved", ((attempts_module, "_claim_one", forgets_issued_token), _BY_HANDLERS), (("cluster_sim", 5),)),
 )
