@@ -130,6 +130,11 @@ async def test_a_job_shows_its_policies_its_exact_numbers_and_its_end(node, page
     await expect(page.get_by_role("button", name="Redrive…")).to_have_count(0)
 
 
+async def test_a_job_shows_the_shortest_retention_if_its_own_is_below_that(node, page):
+    job = await node.client.jobs.create("brief", retention_s=10)
+    await visit(page, node, f"jobs/{job.job_id}", "1 min once finished")
+
+
 async def test_a_schedule_shows_its_target_and_the_policy_that_applies(node, page):
     template = '"queue": "sync", "target": {"type": "http", "url": "https://crm.example.com/sync"}'
     await send(page, node, "PUT", "schedules/sync", f'{{"cron": "@yearly", "job_template": {{{template}}}}}')
