@@ -169,6 +169,7 @@ class Writer:
         if self._format > 8:
             self._redrive_parents()
             self._change_a_timing()
+            self._share_a_key("customer")
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -336,6 +337,14 @@ class Writer:
             )
             self.enter(DATA, redrive(parent, "a"))
             self.enter(DATA, c.CancelChildren(b"", 100))
+
+    def _share_a_key(self, job_key: str) -> None:
+        """Give children their parent's job key, and replace the key's jobs while they run. No older format has such a command."""
+        parent = self._create_in_fan_out(close_within_ms=MINUTE_MS, job_key=job_key)
+        children = [self._create_in_fan_out(parent, job_key=job_key) for _ in range(2)]
+        self.enter(DATA, c.CloseParent(parent, "a"))
+        self._create_in_fan_out(close_within_ms=MINUTE_MS, job_key=job_key, on_conflict=2)
+        self._run(children[0], Outcome.SUCCEEDED)
 
     def _change_a_timing(self) -> None:
         for every_ms in (MINUTE_MS, DAY_MS):

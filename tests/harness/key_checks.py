@@ -8,6 +8,7 @@ from itertools import islice
 
 from wheelsched.core.ids import group_of, key_digest, partition_of
 from wheelsched.model import job_keys
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.job_key_tasks import TaskListReader, task_links_key, task_list_key
 from wheelsched.model.job_keys import SECTION_COUNT, entries_of
 from wheelsched.model.rows import JobState
@@ -40,16 +41,18 @@ def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], gro
             positions = [entries[section] for entries in map(entries_of, jobs.values()) if section in entries]
             assert (row.counts[section], row.firsts[section]) == (len(positions), min(positions, default=b"")), (section, row)
             wanted.update(job_keys.section_prefix(group, digest, section) + position for position in positions)
+        linked = {job_id for job_id, state in jobs.items() if not link_of(state).parent}
+        assert row.linked_count == len(linked)
         chain, job_id = [b""], row.newest
         while job_id and len(chain) <= len(jobs):
             links = job_keys.decode_links(rows.get(job_keys.links_key(group, job_id)))
             assert links.newer == chain[-1]
             chain.append(job_id)
             job_id = links.older
-        assert not job_id and set(chain[1:]) == jobs.keys()
-        wanted.update(job_keys.links_key(group, job_id) for job_id in jobs if len(jobs) > 1)
+        assert not job_id and set(chain[1:]) == linked
+        wanted.update(job_keys.links_key(group, job_id) for job_id in linked if len(linked) > 1)
         if row.has_task_lists:
-            wanted.update(_task_list_keys(rows, group, digest, jobs))
+            wanted.update(_task_list_keys(rows, group, digest, linked))
     assert {key for key in rows if key[2:3] in KEY_LETTERS} == wanted
 
 

@@ -145,14 +145,19 @@ class RulesStory:
         needs_success = self.has_switched and self.rng.random() < 0.7
         parent, command = self._new_job(needs_child_success=needs_success)
         parent.status, parent.waits_for_children, parent.needs_success = S.SCHEDULED, True, needs_success
-        must(self.group.do(c.CreateInFanOut(*astuple(command), close_within_ms=60_000)))
+        key = parent.job_id.hex() if self.group.state.format >= 9 else ""
+        must(self.group.do(c.CreateInFanOut(*astuple(command), job_key=key, close_within_ms=60_000)))
         for _ in range(self.rng.randint(1, 2)):
             child, command = self._new_job()
             child.is_child = True
-            must(self.group.do(c.CreateInFanOut(*astuple(command), parent=parent.job_id)))
+            must(self.group.do(c.CreateInFanOut(*astuple(command), job_key=key, parent=parent.job_id)))
             parent.children.append(child)
         must(self.group.do(c.CloseParent(parent.job_id, "acme")))
         self.jobs += [parent, *parent.children]
+        if key:
+            rival = c.CreateWithKey(*astuple(a_create(f"rival{self._job_count}")), job_key=key, on_conflict=int(OnConflict.KEEP))
+            assert self.group.do(rival).others == (parent.job_id,), "conflicts"
+            self.reached["a child with a key is no rival"] += 1
 
     def claim(self) -> None:
         if job := self._pick(S.QUEUED):

@@ -49,6 +49,9 @@ def _refuse_child(context: ApplyContext, command: CreateInFanOut) -> Reply | Non
         return Reply("not-found", f"parent {format_job_id(command.parent)} not found")
     if not link_of(parent).stage:
         return not_a_parent(parent, "have children")
+    if command.job_key and (command.queue, command.job_key) != (parent.queue, parent.job_key):
+        detail = "a child can have only its parent's job_key, in its parent's queue; give both the same, or remove the child's job_key"
+        return Reply("invalid-request", detail, pointer="/job_key")
     if not is_waiting_parent(parent):
         why = (
             f"has finished ({context.visible_status(parent).name})" if is_final(parent) else "was closed and all its children have finished"

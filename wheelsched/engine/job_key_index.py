@@ -10,7 +10,7 @@ from wheelsched.core.ids import key_digest
 from wheelsched.engine.job_key_tasks import PASSED_MAX, TaskListUpdater
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
-from wheelsched.model.fan_out import is_waiting_parent
+from wheelsched.model.fan_out import is_waiting_parent, link_of
 from wheelsched.model.idempotency import kept_at_least_until
 from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, ReplacedJob, entries_of
 from wheelsched.model.rows import GroupState, JobState
@@ -43,7 +43,7 @@ class JobKeyIndexUpdater:
         return row
 
     def newest_first(self, digest: bytes) -> Iterator[JobState]:
-        """Yield the unfinished jobs of the job key with this digest, newest first. Do not change any of them while iterating."""
+        """Yield the unfinished jobs of the job key with this digest, except children, newest first. Change none while iterating."""
         for job_id in self._job_ids(digest):
             state = self._txn.state(job_id)
             assert state is not None
@@ -63,7 +63,7 @@ class JobKeyIndexUpdater:
         row = self.row(digest)
         if task and row.has_task_lists:
             return self._task_lists.conflicting(digest, task)
-        return row.job_count, self.newest_first(digest)
+        return row.linked_count, self.newest_first(digest)
 
     def list_by_task(self, digest: bytes, job_count: int) -> None:
         """Give a key with `job_count` jobs its lists by task, if it needs them. This reads every one of its jobs."""
@@ -75,7 +75,7 @@ class JobKeyIndexUpdater:
     def on_task_change(self, job: JobState) -> None:
         """Move an unfinished job to the list of the task that its labels now name."""
         digest = key_digest(job.tenant, job.queue, job.job_key)
-        if self.row(digest).has_task_lists:
+        if self.row(digest).has_task_lists and not link_of(job).parent:
             self._task_lists.remove(digest, job.job_id)
             self._task_lists.add(digest, job.job_id)
 
@@ -98,17 +98,19 @@ class JobKeyIndexUpdater:
                 row.holder = b""
         elif was_leased and new and not is_leased and self._group_state.format >= 5:
             row.holder = state.job_id
-        if not old:
+        if link_of(state).parent:
+            row.child_count += bool(new) - bool(old)
+        elif not old:
             self._link(digest, state)
             if row.has_task_lists:
                 self._task_lists.add(digest, state.job_id)
-            elif row.job_count == _UNLISTED_JOBS_MAX:  # the count does not include this job yet
-                self.list_by_task(digest, row.job_count + 1)
+            elif row.linked_count == _UNLISTED_JOBS_MAX:  # the count does not include this job yet
+                self.list_by_task(digest, row.linked_count + 1)
         elif not new:
             self._unlink(row, state.job_id)
             if row.has_task_lists:
                 self._task_lists.remove(digest, state.job_id)
-                row.has_task_lists = row.job_count > 1
+                row.has_task_lists = row.linked_count > 1
             if row.debounces or row.replaced:
                 _forget_finished(row, state.job_id)
         for section, position in old.items():
@@ -229,7 +231,7 @@ class JobKeyIndexUpdater:
         self._join(row, own, after_older=state.job_id, before_newer=state.job_id)
 
     def _unlink(self, row: JobKeySummary, job_id: bytes) -> None:
-        if row.job_count > 1:
+        if row.linked_count > 1:
             own = self._links(job_id)
             self._put_links(job_id, JobKeyLinkedListNode())
             self._join(row, own, after_older=own.newer, before_newer=own.older)

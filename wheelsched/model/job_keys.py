@@ -5,7 +5,7 @@ the index refers to it by `ids.key_digest`. Its rows are in the family `schedule
 
 j digest                    JobKeySummary, as long as the key has an unfinished job or a `last_start`
 i digest section position   empty: a job's entry in one of the key's sections
-l job id                    Links to the key's next older and newer job, unless the job is alone
+l job id                    Links to the key's next older and newer job, unless the job is alone or a child
 
 A busy key leaves many deleted entries behind, which a range scan has to skip one by one. So conflicts are decided by point reads along the
 links, and `JobKeySummary` records where each section starts and how long it is.
@@ -88,6 +88,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `debounces`: takes the place of `debounce`, with an item for each unfinished job, because each task is debounced apart (format 8).
     `replaced`: the jobs that were replaced after they had started (format 8).
     `has_task_lists`: each of the jobs is also in its task's list (`job_key_tasks.py`, format 9).
+    `child_count`: how many of the jobs are children, which are in the sections but in no linked list (format 9).
     """
 
     newest: bytes = b""  # job id
@@ -102,6 +103,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     debounces: tuple[tuple[bytes, int], ...] = ()
     replaced: tuple[ReplacedJob, ...] = ()
     has_task_lists: bool = False
+    child_count: int = 0
 
     @property
     def waiting_holder(self) -> bytes:
@@ -114,6 +116,11 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     @property
     def job_count(self) -> int:
         return self.counts[UNFINISHED]
+
+    @property
+    def linked_count(self) -> int:
+        """How many of the jobs are in the linked lists, and so can conflict with a new job."""
+        return self.counts[UNFINISHED] - self.child_count
 
     @property
     def held_count(self) -> int:

@@ -251,7 +251,7 @@ test("an error or a rejected child cancels the parent and its children", async (
       await block.add("children", 1);
       await fail(block);
     });
-    await assert.rejects(fanningOut, /no files|cannot have a job_key/);
+    await assert.rejects(fanningOut, /no files|only its parent's job_key/);
     const { status, children } = await client.jobs.get(parent);
     assert.deepEqual([status, children?.total, children?.cancelled], ["CANCELLED", 1, 1]);
   }

@@ -217,7 +217,7 @@ async def test_bad_input_is_rejected_with_its_cause_and_stores_nothing(api, monk
         ({"parent": plain}, 409, "without wait_for_children"),
         ({"parent": UNKNOWN}, 404, f"parent {UNKNOWN} not found"),
         ({"parent": ""}, 400, "not a job id"),
-        ({"parent": full, "job_key": "k"}, 400, "a child cannot have a job_key"),
+        ({"parent": full, "job_key": "k", "on_conflict": "keep"}, 400, "a child cannot keep or replace"),
         ({"close_within_s": 5, "wait_for_children": False}, 400, "only to a parent"),
         ({"wait_for_children": True, "close_within_s": 0.5}, 400, "close_within_s"),
         ({"wait_for_children": True, "close_within_s": limits.DELAY_S_MAX + 1}, 400, str(limits.DELAY_S_MAX)),

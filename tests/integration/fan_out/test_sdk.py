@@ -57,7 +57,7 @@ async def test_a_handler_fans_out_and_the_parent_reads_every_page_of_results(mon
 async def test_an_exception_or_a_rejected_child_cancels_the_parent_and_its_children():
     async with open_test_node(settings=SMALL) as node:
         jobs = node.client.jobs
-        with pytest.raises(BatchFailed, match="a child cannot have a job_key"):
+        with pytest.raises(BatchFailed, match="only its parent's job_key"):
             async with jobs.fan_out("sums", "x") as parent:
                 await parent.add_many([{"queue": "squares"}, NewJob("squares", job_key="k")])
         cancelled = await jobs.get(parent.job_id)

@@ -40,6 +40,16 @@ async def test_a_token_cannot_redrive_a_parent_whose_dead_child_is_in_another_qu
             assert (await team.call("POST", f"/v1/jobs/{parent}:redrive", token=await team.token(*queues))).status == status
 
 
+async def test_children_with_a_key_do_not_hide_their_parent_from_the_check_of_a_replacement(tmp_path, monkeypatch):
+    monkeypatch.setattr(linked_jobs, "REPLACED_JOBS_MAX", 2)
+    async with open_cluster(tmp_path, 1) as cluster:
+        team, job = await TwoQueues(cluster).open(), {"queue": "orders", "job_key": "acme"}
+        parent = (await team.ok("POST", "/v1/jobs", job | {"wait_for_children": True}))["job_id"]
+        for child in (job, job, {"queue": "payroll"}):
+            await team.ok("POST", "/v1/jobs", child | {"parent": parent})
+        assert (await team.call("POST", "/v1/jobs", job | {"on_conflict": "replace"}, await team.token("orders"))).status == 403
+
+
 async def test_a_summary_of_dead_letters_is_not_shared_with_a_narrower_token(tmp_path):
     async with open_cluster(tmp_path, 1) as cluster:
         team = await (await TwoQueues(cluster).open()).fill()

@@ -702,8 +702,8 @@ class FanOut(Feature):
             await self._redrive_a_strict_parent()
 
     async def _redrive_a_strict_parent(self) -> None:
-        """Let a parent die of its child, redrive both at once, and then run the parent without that child."""
-        story, plain = self.story, {"queue": "strict", "retry": RETRY}
+        """Let a parent die of a child with the same job key, redrive both at once, and then run the parent without that child."""
+        story, plain = self.story, {"queue": "strict", "retry": RETRY, "job_key": "shared"}
         if not (parent := await story.create(plain | {"payload": "strict", "wait_for_children": True})):
             return
         if not (child := await story.create(plain | {"payload": "strict_child", "parent": parent["job_id"]})):

@@ -15,6 +15,7 @@ SITUATIONS = {
     "a start ends a waiting retry",
     "a child stops its parent",
     "a parent runs regardless",
+    "a child with a key is no rival",
     "a parent is told to run regardless",
     "a parent takes its dead children along",
     "the queue's policy applies",

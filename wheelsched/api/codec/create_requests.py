@@ -234,5 +234,5 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     )
     if spec.spec.graph:
         command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
-    command = fan_out.with_fan_out(model, job_keys.with_key(request, model, command, key), key)
+    command = fan_out.with_fan_out(node, model, job_keys.with_key(request, model, command, key), key)
     return ValidatedJobCreate(create_in_order(node, backdating.backdated(node, model, command), None if delay_ms else run_at_ms), spec)

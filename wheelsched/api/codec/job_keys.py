@@ -13,7 +13,7 @@ from wheelsched.core import ids, limits
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.jobs import JobCreate, check_max_delay
 from wheelsched.core.schemas.problem import invalid
-from wheelsched.model.commands import Create, CreateBackdated, CreateInOrder, CreateWithKey, Redrive, RedriveInOrder
+from wheelsched.model.commands import Create, CreateBackdated, CreateInFanOut, CreateInOrder, CreateWithKey, Redrive, RedriveInOrder
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import decode_spec
 from wheelsched.node import Node
@@ -74,6 +74,9 @@ def create_in_order(node: Node, command: Create, given_run_at_ms: int | None = N
     """
     if not isinstance(command, CreateWithKey) or not command.job_key or not _is_ordered(node, command.tenant, command.queue):
         return command
+    if isinstance(command, CreateInFanOut) and command.parent:
+        remedy = "remove job_key, or put the fan-out in a queue without ordered_keys"
+        raise invalid("/job_key", f"queue {command.queue} has ordered_keys, but children cannot be ordered; {remedy}")
     if decode_spec(command.spec).graph:
         # A flow is never leased, so it has no place in its key's order.
         remedy = "remove job_key, or put the flow in a queue without ordered_keys"

@@ -360,7 +360,8 @@ class JobCreate(JobTemplate, kw_only=True):
             JobId,
             Meta(
                 description="Makes the job a child of the job with this id, which must be waiting for children. A child can be in any "
-                "queue, and cannot have a `job_key`. Its idempotency key is scoped to its parent."
+                "queue. It can have a `job_key` only if that and its queue are its parent's, and not under `ordered_keys`. It then "
+                "counts towards the key's limits, but `on_conflict` ignores it. Its idempotency key is scoped to its parent."
             ),
         ]
         | UnsetType
@@ -406,8 +407,8 @@ def check_fan_out(job: JobCreate) -> None:
     if job.wait_for_children is True and job.tasks is not UNSET:
         raise invalid("/wait_for_children", "a flow cannot wait for children; let a parent without tasks create the flow when it runs")
     if job.parent is not UNSET:
-        if job.job_key is not UNSET:
-            raise invalid("/job_key", "a child cannot have a job_key, because it is stored with its parent; use an idempotency key instead")
+        if job.job_key is not UNSET and job.on_conflict not in (UNSET, "allow"):
+            raise invalid("/on_conflict", "a child cannot keep or replace the other jobs of its job_key; use an idempotency key instead")
         check_parent_id(job.parent, "/parent")
 
 

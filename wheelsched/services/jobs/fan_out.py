@@ -85,7 +85,7 @@ class ChildLister:
         state = self._jobs.state_here(wanted.tenant, child_id)
         if (
             state is None
-            or wanted.job_key
+            or wanted.job_key not in ("", state.job_key)
             or wanted.queue not in ("", state.queue)
             or not wanted.from_ms <= state.fire_at_ms < wanted.to_ms
         ):

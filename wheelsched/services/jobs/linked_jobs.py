@@ -21,7 +21,7 @@ from wheelsched.model import keys
 from wheelsched.model.fan_out import ParentRow, decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import is_flow
 from wheelsched.model.job_key_tasks import TaskListReader, task_digest
-from wheelsched.model.job_keys import decode_key_row, key_row_key
+from wheelsched.model.job_keys import decode_key_row, decode_links, key_row_key, links_key
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import covers
@@ -29,7 +29,6 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.services.jobs.bulk_candidates import takes_dead_children
 from wheelsched.services.jobs.privacy import has_task_outside
 from wheelsched.services.jobs.service import JobService
-from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Store
 
 # The most children that one leader examines for a request. A cancellation that would need more is rejected.
@@ -121,14 +120,16 @@ class LinkedJobs:
         if (group := self._group_of(digest)) not in groups:
             return []
         job_ids: list[bytes] = []
-        has_task_lists = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest))).has_task_lists
-        if has_task_lists:
+        row = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest)))
+        if "" in tasks or not row.has_task_lists:
+            job_id = row.newest  # a listing of the key would include its children, which could hide the other jobs
+            while job_id and len(job_ids) < REPLACED_JOBS_MAX:
+                job_ids.append(job_id)
+                job_id = decode_links(self._store.get(keys.SCHEDULES, links_key(group, job_id))).older
+        if row.has_task_lists:
             lists = TaskListReader(self._store.get, group)
             async for task in paced(sorted(tasks | {""}), tenant):
                 job_ids += islice(lists.newest_first(lists.head(digest, task_digest(task))), REPLACED_JOBS_MAX)
-        if "" in tasks or not has_task_lists:
-            places = await self._jobs.listing.first(JobFilter(tenant, queue, job_key=key), groups, None, REPLACED_JOBS_MAX)
-            job_ids += [keys.parse_place(place)[2] for place in places]
         return list(dict.fromkeys(job_ids))
 
 

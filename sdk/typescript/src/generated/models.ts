@@ -227,8 +227,9 @@ export interface BatchJob {
    */
   maxDelayS?: number | undefined;
   /**
-   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue, and cannot have a
-   * `jobKey`. Its idempotency key is scoped to its parent.
+   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue. It can have a
+   * `jobKey` only if that and its queue are its parent's, and not under `orderedKeys`. It then counts towards the key's limits, but
+   * `onConflict` ignores it. Its idempotency key is scoped to its parent.
    */
   parent?: string | undefined;
   /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. A parent cannot be a flow. */
@@ -1294,8 +1295,9 @@ export interface JobCreate {
    */
   maxDelayS?: number | undefined;
   /**
-   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue, and cannot have a
-   * `jobKey`. Its idempotency key is scoped to its parent.
+   * Makes the job a child of the job with this id, which must be waiting for children. A child can be in any queue. It can have a
+   * `jobKey` only if that and its queue are its parent's, and not under `orderedKeys`. It then counts towards the key's limits, but
+   * `onConflict` ignores it. Its idempotency key is scoped to its parent.
    */
   parent?: string | undefined;
   /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. A parent cannot be a flow. */
