@@ -61,8 +61,23 @@ CIRCULAR.append(CIRCULAR)
         (["ada", float("nan")], Any, lambda value: value[0], lambda value: value[1] + 1),
         (object(), Any, lambda _: "ada", bool),
         (CIRCULAR, Any, lambda _: "ada", len),
+        ({17: "1.10"}, Any, lambda _: "ada", lambda value: value.get(17)),
+        ([{"user": "ada", "prices": {17: 1}}], Any, lambda value: value[0]["user"], lambda value: 17 in value[0]["prices"]),
+        (CardCharge({17: 1}, "ada"), Any, lambda value: value["brand"], lambda value: value["cents"].get(17)),
+        ({"user": "ada", "logins": {17: Login(password="x")}}, Any, lambda value: value["user"], lambda value: value["logins"].get(17)),
     ],
-    ids=["secret", "typed secret", "object in a dictionary", "NaN", "object", "circular"],
+    ids=[
+        "secret",
+        "typed secret",
+        "object in a dictionary",
+        "NaN",
+        "object",
+        "circular",
+        "key",
+        "nested key",
+        "key in a record",
+        "key of a secret",
+    ],
 )
 async def test_only_the_part_of_a_result_that_was_lost_raises(result, kind, use_kept, use_lost):
     def use(value):

@@ -57,6 +57,14 @@ def encode_json(value: Any) -> bytes:
     return raw
 
 
+def is_plain(value: Any) -> bool:
+    """Return True if `value` is certain to have only JSON's own types and tuples, and only strings as keys."""
+    try:
+        return _are_plain((value,), _DEPTH_MAX, _SCALARS_AND_RAW)
+    except RecursionError:
+        return False
+
+
 def _are_plain(values: Iterable[Any], levels: int, scalars: frozenset[type] = _SCALARS) -> bool:
     """Return whether msgspec writes `values` exactly as the much slower standard library does, and they nest at most `levels` deep.
 

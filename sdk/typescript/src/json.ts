@@ -61,7 +61,14 @@ function findLoss(given: unknown): { what: string; path: string } | undefined {
 export function hasHiddenContent(value: object): boolean {
   const isCollection = Symbol.iterator in value || Symbol.asyncIterator in value || types.isWeakMap(value) || types.isWeakSet(value);
   if (isCollection) return types.isTypedArray(value) || Object.keys(value).length === 0 || types.isMap(value) || types.isSet(value);
-  return HIDDEN_CONTENT.test(Object.prototype.toString.call(value));
+  return HIDDEN_CONTENT.test(Object.prototype.toString.call(value)) || isInstanceWithoutProperties(value);
+}
+
+/** Returns whether JSON would write an instance of a class as `{}`, as it does if all of its fields are private or getters. */
+function isInstanceWithoutProperties(value: object): boolean {
+  const prototype: object | null = Object.getPrototypeOf(value);
+  if (prototype === null || Object.getPrototypeOf(prototype) === null || types.isBoxedPrimitive(value)) return false;
+  return Object.keys(value).length === 0;
 }
 
 function stringifyUnchecked(value: unknown): string {

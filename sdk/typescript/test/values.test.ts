@@ -6,7 +6,14 @@ import { runInNewContext } from "node:vm";
 import { clientOf, fakeNode } from "./fake-node.js";
 
 const CODEC = { encode: (data: Buffer) => data, decode: (data: Buffer) => data };
+class Money {
+  #cents = 1;
+  get cents() {
+    return this.#cents;
+  }
+}
 const LOSSY = [
+  new Money(),
   ...[new Set([1]), new Map([[1, 2]]), new Error("x"), /x/, Promise.resolve(), new Uint8Array(1), new ArrayBuffer(1), new WeakMap()],
   ...[Number.NaN, Number.NEGATIVE_INFINITY, new Date(Number.NaN), () => 1, Symbol("x"), [1].values(), new URLSearchParams("a=1")],
   ...[runInNewContext("new Set([1])"), runInNewContext("new Error()"), { toJSON: () => new Set([1]) }],
@@ -35,4 +42,6 @@ test("dates, big integers, instances and missing values are sent as before", asy
   const payload = [new Date(0), 2n ** 64n, new Point(), { a: undefined }, runInNewContext("({ b: [] })"), new URL("http://a/")];
   await clientOf(t, node.url).jobs.create("q", payload);
   assert.ok(node.requests[0]?.text.includes('["1970-01-01T00:00:00.000Z",18446744073709551616,{"x":1},{},{"b":[]},"http://a/"]'));
+  await clientOf(t, node.url).jobs.create("q", [{}, Object.create(null), runInNewContext("({})"), Object(1), Object(true)]);
+  assert.ok(node.requests[1]?.text.includes("[{},{},{},1,true]"));
 });

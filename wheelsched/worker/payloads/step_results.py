@@ -15,10 +15,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from wheelsched.client import ResultUnavailable
-from wheelsched.client.encoding import decode_json
+from wheelsched.client.encoding import decode_json, is_plain
 from wheelsched.client.values import to_plain
 from wheelsched.worker.outcomes import encode_result
-from wheelsched.worker.payloads.details import restore
+from wheelsched.worker.payloads.annotations import is_record
+from wheelsched.worker.payloads.details import field_of, restore
 from wheelsched.worker.payloads.masked_secrets import disable_masked_secrets, find_masks
 from wheelsched.worker.payloads.schema import Schema
 
@@ -92,6 +93,8 @@ def _encode_untyped(result: Any) -> SavedStep:
         raw = encode_result(_without_unencodable(result, [], paths))
     if masks := find_masks(result, raw):
         paths += _paths_to(masks, decode_json(raw), [])
+    if not is_plain(result):
+        paths += _paths_to_changed_keys(result, decode_json(raw), [])
     return SavedStep(raw, {"paths": paths} if paths else None)
 
 
@@ -106,6 +109,19 @@ def _without_unencodable(value: Any, path: _Path, lost: list[_Path]) -> Any:
     except (TypeError, ValueError):
         lost.append(path)
         return None
+
+
+def _paths_to_changed_keys(value: Any, saved: Any, path: _Path) -> Iterator[_Path]:
+    """Yield the path of each dictionary that is `saved` with strings in place of its keys, so that a lookup would find nothing."""
+    if isinstance(saved, list) and isinstance(value, list | tuple):
+        for index, (item, inner) in enumerate(zip(value, saved, strict=False)):
+            yield from _paths_to_changed_keys(item, inner, [*path, index])
+    elif isinstance(saved, dict) and isinstance(value, dict) and not all(isinstance(key, str) for key in value):
+        yield path
+    elif isinstance(saved, dict) and (isinstance(value, dict) or is_record(type(value))):
+        for key, inner in saved.items():
+            if isinstance(inner, dict | list):
+                yield from _paths_to_changed_keys(value.get(key) if isinstance(value, dict) else field_of(value, key), inner, [*path, key])
 
 
 def _paths_to(masks: Collection[str], value: Any, path: _Path) -> Iterator[_Path]:
@@ -161,7 +177,7 @@ class _Lost:
     def fail(self, *_: object) -> NoReturn:
         raise ResultUnavailable(
             f"the step has run and is saved, but {self._what} is a secret or has no JSON form; use it inside the step. "
-            "To run the step again, give it another name"
+            "A dictionary whose keys are not strings needs a step with a type. To run the step again, give it another name"
         )
 
     __bool__ = __str__ = __bytes__ = __format__ = __getitem__ = __len__ = __iter__ = __call__ = __int__ = __float__ = fail
