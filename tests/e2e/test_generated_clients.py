@@ -115,6 +115,7 @@ PATCHES: dict[str, dict[str, tuple[Any, Any]]] = {
         "priority": ("bulk", "critical"),
         "payload": ({"id": 1}, [2]),
         "payload_ref": (None, "a new blob"),
+        "payload_details": (None, "00000000 {}"),
         "retry": ({"max_attempts": 2, "max_backoff_s": 77}, {"max_attempts": 3}),
         "timeout_s": (10, 20),
         "labels": ({"team": "mail"}, {}),
@@ -169,6 +170,7 @@ SHOWN_AS = {
     "every_s": {"every_s", "anchor_at"},
     "delay_s": {"run_at"},
     "payload_ref": {"payload", "payload_ref"},
+    "payload_details": {"labels"},
     "paused": {"paused", "pause"},
 }
 DERIVED = {"version", "updated_at", "fire_at", "words", "next_runs", "next_runs_local", "warnings", "time_zone_data"}

@@ -170,6 +170,7 @@ class Writer:
             self._redrive_parents()
             self._change_a_timing()
             self._share_a_key("customer")
+            self._pass_on_payload_details()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -188,6 +189,15 @@ class Writer:
             self._fail_after_the_successor()
             self._replace_beside_other_tasks()
             self._expire_before_the_key()
+
+    def _pass_on_payload_details(self) -> None:
+        """Run a schedule's flow with the template's payload, and with others that have details or none. Its task inherits each."""
+        graph = encode_graph([FlowTaskDefinition("inherits", "detailed", encode_spec(JobSpec(labels={"task": "t"})))])
+        spec = encode_spec(JobSpec(graph=graph, labels={"wheelsched.details": "old"}))
+        definition = Definition(b"e" * 16, "a", "detailed", "detailed", every_ms=DAY_MS, spec=spec, payload=b"1")
+        self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence(self._now_ms + DAY_MS)))
+        for payload, details in ((None, None), (b"2", "new"), (b"3", "")):
+            self.enter(DATA, c.StartManualRun(self._rng.randbytes(16), "a", "detailed", payload=payload, payload_details=details))
 
     def _move_by_local_time(self) -> None:
         """Decide an occurrence that has a local time ahead, undo that, and move the occurrence into the past."""

@@ -15,9 +15,11 @@ import msgspec
 from msgspec import Raw
 
 from wheelsched.client.encoding import decode, decode_json, encode_json
+from wheelsched.client.payload_details import is_untyped
 from wheelsched.core.envelopes import ENVELOPE, MARK, RESULT_PLACEHOLDER, is_envelope
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.masking import hides_frames
+from wheelsched.core.own_labels import DETAILS_LABEL
 
 log = logging.getLogger("wheelsched.client")
 
@@ -134,6 +136,7 @@ def seal_work(codec: Codec, work: Mapping[str, Any]) -> dict[str, Any]:
             )
     elif payload != b"null":
         sealed["payload"] = decode_json(seal(codec, payload))
+        drop_untyped_details(sealed)  # They are not encoded, and their checksum would let a reader test guesses.
     if tasks := {name: fields_of(task) for name, task in fields_of(work.get("tasks")).items()}:
         if payload != b"null" or _has(work, "payload_ref"):
             _require_own_payloads(tasks)
@@ -141,6 +144,16 @@ def seal_work(codec: Codec, work: Mapping[str, Any]) -> dict[str, Any]:
     if template := fields_of(work.get("job_template")):
         sealed["job_template"] = seal_work(codec, template)
     return sealed
+
+
+def drop_untyped_details(work: dict[str, Any]) -> None:
+    """Remove the details that the client has added to a request's fields by itself, in place."""
+    if is_untyped(work.get("payload_details")):
+        work["payload_details"] = ""
+    if is_untyped((labels := fields_of(work.get("labels"))).pop(DETAILS_LABEL, None)):
+        work["labels"] = labels
+        if not labels:
+            del work["labels"]
 
 
 def _require_own_payloads(tasks: Mapping[str, Mapping[str, Any]]) -> None:

@@ -13,6 +13,7 @@ from wheelsched.client.calls import given
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, wrong_argument
+from wheelsched.client.payload_details import add_details_label
 from wheelsched.core.schemas.enums import OnConflictName, ParentWhenName, PriorityName
 
 
@@ -142,7 +143,7 @@ class NewJob(_TimedWork, frozen=True):
 
     def body(self) -> dict[str, Any]:
         """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
-        return self._options() | payload_of(self.payload)
+        return with_payload(self._options(), self.payload)
 
     @property
     def payload_raw(self) -> bytes:
@@ -203,7 +204,7 @@ class NewJob(_TimedWork, frozen=True):
                 f"a job needs a queue's name, not {'a function' if callable(queue) else 'a call'}; write function.delay(...), "
                 "await function.delay_async(...) or client.jobs.create_many([function.new(...)]), or for a parent, function.fan_out(...)"
             )
-        return encode_object(members | payload_of(self.payload))
+        return encode_object(with_payload(members, self.payload))
 
 
 WORK: Final = Work.__struct_fields__
@@ -236,8 +237,11 @@ def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str,
     return {"run_at": format_instant(run_at)}
 
 
-def payload_of(payload: Any) -> dict[str, Any]:
-    return {} if payload is None else {"payload": encode_payload(payload)}
+def with_payload(work: dict[str, Any], payload: Any) -> dict[str, Any]:
+    """Return the fields of a job, a flow's task or a template with a payload and its details, unless it is None."""
+    if payload is None:
+        return work
+    return add_details_label(work | {"payload": encode_payload(payload)}, payload)
 
 
 def encode_payload(payload: Any) -> msgspec.Raw:
@@ -285,5 +289,5 @@ def _task(task: Mapping[str, Any]) -> msgspec.Raw:
     if not hasattr(task, "keys"):
         raise TypeError(f"a flow's task must be a mapping, not {type(task).__name__}; pass {{}}, or function.new(...).body() for a call")
     # A payload of None is one: left out, the task would have the flow's.
-    payload = {"payload": encode_payload(task["payload"])} if "payload" in task else {}
-    return msgspec.Raw(encode_object(work_of(task) | payload))
+    null = {"payload": encode_payload(None)} if "payload" in task else {}
+    return msgspec.Raw(encode_object(with_payload(work_of(task) | null, task.get("payload"))))

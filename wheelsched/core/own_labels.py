@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
+
+# What JSON does not keep of the job's payload, such as a time's zone. It goes wherever the payload goes.
+DETAILS_LABEL: Final = "wheelsched.details"
 
 
 def with_own_labels(labels: Mapping[str, str], current: Mapping[str, str]) -> dict[str, str]:
     """Return `labels` and those of `current` that name the job's handler, or belong to an integration."""
     own = {name: value for name, value in current.items() if name == "task" or name.startswith(("wheelsched.", "django."))}
     return {**own, **labels}
+
+
+def with_payload_details(labels: Mapping[str, str], details: str) -> dict[str, str]:
+    """Return `labels` with the `details` of a new payload in place of the old one's. An empty text stands for none."""
+    others = {name: value for name, value in labels.items() if name != DETAILS_LABEL}
+    return {**others, DETAILS_LABEL: details} if details else others

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id, next_task_id
+from wheelsched.core.own_labels import DETAILS_LABEL, with_payload_details
 from wheelsched.engine import replaced_jobs
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
@@ -318,6 +319,8 @@ class FlowUpdater:
         if not payload and not spec.payload_ref:
             payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)
             run_link = replace(run_link, payload_queue=flow.queue)
+            if DETAILS_LABEL in self._spec.labels and context.group_state.format >= 9:
+                spec = replace(spec, labels=with_payload_details(spec.labels, self._spec.labels[DETAILS_LABEL]))
         priority = flow.priority if task.priority == -1 else task.priority
         wanted = Create(job_id, flow.tenant, task.queue, priority, -1, 0, spec.window_ms, 0, encode_spec(spec), payload)
         state = with_key_of(context, replace(context.new_job(wanted, context.stamp_ms), run=run_link), flow)

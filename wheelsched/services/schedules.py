@@ -365,6 +365,7 @@ class ScheduleService:
         actor: str,
         interval: tuple[int, int] = (-1, -1),
         payload_ref: str = "",
+        payload_details: str | None = None,
         traceparent: str = "",
         minute_max: int = 0,
     ) -> Reply:
@@ -382,7 +383,7 @@ class ScheduleService:
         command = StartManualRun(
             job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
         )
-        return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max))
+        return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max, payload_details=payload_details))
 
     async def backfill(
         self, tenant: str, name: str, *, from_ms: int, to_ms: int, again: bool = False, dry_run: bool = False, author: AuditAuthor = NOBODY

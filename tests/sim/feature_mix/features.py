@@ -13,6 +13,7 @@ from tests.sim.feature_mix.shared_keys import SharedKeys
 from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
 from tests.sim.feature_mix.surroundings import Restart, SecondTenant
 from wheelsched.core.instants import format_instant
+from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.model.states import Outcome
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 
@@ -567,7 +568,8 @@ class Flows(Feature):
         tasks = {name: task | {"retry": RETRY} for name, task in self.TASKS.items()}
         if self.rng.random() < 0.4:
             tasks[self.rng.choice(list(tasks))]["start_deadline_s"] = delay_s(self.rng.choice((2, 6))) + STEP_MS / 4_000
-        await self.story.create(self.story.new_body("flows", tasks=tasks))
+        details = "inherited" if self.story.has_format(9) else "from before the switch"
+        await self.story.create(self.story.new_body("flows", tasks=tasks, labels={DETAILS_LABEL: details}))
 
     @action(1)
     async def clear(self) -> None:
@@ -588,6 +590,11 @@ class Flows(Feature):
             return
         tasks = (await story.call("GET", flow.path))["tasks"]
         task = tasks[job["flow_task"]]
+        details = claimed["labels"].get(DETAILS_LABEL)
+        if not story.has_format(9):
+            story.expect("format 8 gives a task none of its flow's labels", details is None, job.name)
+        elif flow["labels"].get(DETAILS_LABEL) == "inherited":
+            story.expect("a task inherits the details of its flow's payload", details == "inherited", job.name)
         before = {name: tasks[name]["status"] for name in task["after"]}
         statuses, detail = set(before.values()), f"{job.name} started after {before}"
         if task["when"] == "failed":

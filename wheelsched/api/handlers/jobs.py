@@ -22,7 +22,7 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.json_lone_surrogates import decode_with_halves
-from wheelsched.core.own_labels import with_own_labels
+from wheelsched.core.own_labels import DETAILS_LABEL, with_own_labels, with_payload_details
 from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given
@@ -181,8 +181,8 @@ async def patch(node: Node, request: Request) -> Response:
         return response
     model = strict_json.decode(job_schemas.JobPatch, request.body)
     credential_detection.check(node, request, model)
-    if not isinstance(model.labels, UnsetType):
-        model = replace(model, labels=with_own_labels(model.labels, (await record_of(node, request, job_id)).spec.labels))
+    if not isinstance(model.labels, UnsetType) or not isinstance(model.payload_details, UnsetType):
+        model = _with_merged_labels(model, (await record_of(node, request, job_id)).spec.labels)
     command = _update(node, request, job_id, model)
     if (faults := task_only_faults(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)
@@ -204,6 +204,14 @@ async def patch(node: Node, request: Request) -> Response:
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     return await _changed(node, request, job_id, reply)
+
+
+def _with_merged_labels(model: job_schemas.JobPatch, current: dict[str, str]) -> job_schemas.JobPatch:
+    """Return a change with all the labels that the job is to have, given its `current` ones."""
+    labels = current if isinstance(model.labels, UnsetType) else with_own_labels(model.labels, current)
+    if not isinstance(model.payload_details, UnsetType) and DETAILS_LABEL not in given(model.labels, {}):
+        labels = with_payload_details(labels, model.payload_details)
+    return model if isinstance(model.labels, UnsetType) and labels == current else replace(model, labels=labels)
 
 
 def _with_retry_changes(command: UpdateJob, changes: job_schemas.Retry, spec: JobSpec) -> UpdateJob:

@@ -215,6 +215,13 @@ class HttpTarget(RequestModel, tag_field="type", tag="http", kw_only=True):
 
 Target = TaskTarget | HttpTarget
 PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24 hours, to use instead of `payload`.")]
+PayloadDetails = Annotated[
+    str,
+    Meta(
+        max_length=limits.LABEL_VALUE_LENGTH_MAX,
+        description="The label `wheelsched.details` for the new payload, or empty for none. The Python SDK sends it.",
+    ),
+]
 RetentionS = Annotated[
     float,
     Meta(
@@ -450,6 +457,7 @@ class JobPatch(RequestModel, kw_only=True):
     priority: PriorityName | UnsetType = UNSET
     payload: Json | UnsetType = UNSET
     payload_ref: PayloadRef | UnsetType = UNSET
+    payload_details: PayloadDetails | UnsetType = UNSET
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
     retention_s: RetentionS | UnsetType = UNSET

@@ -20,7 +20,7 @@ from wheelsched.core.schemas.base import (
     batch_item,
 )
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
-from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
+from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadDetails, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
 
 StartingDeadlineS = Annotated[
@@ -216,6 +216,7 @@ class RunCreate(RequestModel, kw_only=True):
     )
     payload: Annotated[Json, Meta(description="Replaces the template's payload for this run.")] | UnsetType = UNSET
     payload_ref: PayloadRef | UnsetType = UNSET
+    payload_details: PayloadDetails | UnsetType = UNSET
 
 
 class BackfillRequest(Interval, kw_only=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from wheelsched.core.own_labels import with_payload_details
 from wheelsched.engine import flows
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import ApplyContext, created_again
@@ -41,7 +42,10 @@ def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
         return schedule_not_found(command.name)
     course = load_course(context, definition)
     if command.payload is not None:
-        spec = encode_spec(replace(decode_spec(definition.spec), payload_ref=command.payload_ref))
+        options = replace(decode_spec(definition.spec), payload_ref=command.payload_ref)
+        if command.payload_details is not None and context.group_state.format >= 9:
+            options = replace(options, labels=with_payload_details(options.labels, command.payload_details))
+        spec = encode_spec(options)
         if refusal := refuse_old_blobs(context.stamp_ms, spec, before=definition.spec):
             return refusal
         definition = replace(definition, spec=spec)

@@ -17,20 +17,19 @@ from __future__ import annotations
 
 import importlib
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, time, timezone
 from enum import Enum
 from itertools import chain, repeat
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 import msgspec
 from msgspec.structs import force_setattr
 
+from wheelsched.client.payload_details import Details
 from wheelsched.client.values import is_model
 from wheelsched.worker.payloads.annotations import is_record
-
-Details: TypeAlias = dict[str, Any]
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 # For each name in `type`, the type and those from which it is restored.
@@ -40,13 +39,6 @@ _TYPES: Final[Mapping[str, tuple[Callable[[Any], Any], tuple[type, ...]]]] = {
     "str": (str, (str,)),
     "int": (int, (int, float)),
 }
-
-
-def for_items(key: str, items: Sequence[Details]) -> Details:
-    """Return the details of a collection's items under `key`, in their shortest form."""
-    if not any(items):
-        return {}
-    return {key: items[0] if items.count(items[0]) == len(items) else items}
 
 
 def field_of(record: Any, name: str) -> Any:
@@ -78,9 +70,25 @@ def restore(value: Any, details: Details) -> Any:
     return kind(value.value if isinstance(value, Enum) else value) if kind is not None and isinstance(value, sources) else value
 
 
+def with_field_names(details: Details, data: Any) -> Details:
+    """Return the details of the JSON value `data` with those of each dictionary's values under their names too, to suit a record."""
+    named = dict(details)
+    if isinstance(data, dict):
+        named |= {key: with_field_names(inner, data.get(key[1:])) for key, inner in details.items() if key.startswith(".")}
+        if "values" in details:
+            named["values"] = [*map(with_field_names, _each(details["values"]), data.values())]
+            named |= {f".{name}": inner for name, inner in zip(data, named["values"], strict=True) if inner}
+    elif isinstance(data, list) and "items" in details:
+        named["items"] = [*map(with_field_names, _each(details["items"]), data)]
+    return named
+
+
+def _each(details: Details | list[Details] | None) -> Iterable[Details]:
+    return chain(details, repeat({})) if isinstance(details, list) else repeat(details or {})
+
+
 def _restore_each(items: Iterable[Any], details: Details | list[Details] | None) -> list[Any]:
-    each = chain(details, repeat({})) if isinstance(details, list) else repeat(details or {})
-    return [*map(restore, items, each)]
+    return [*map(restore, items, _each(details))]
 
 
 def _restore_record(record: Any, details: Details) -> Any:
@@ -99,6 +107,8 @@ def _restore_record(record: Any, details: Details) -> Any:
 
 def _restore_time(value: datetime | time, details: Details) -> datetime | time:
     value, offset = value.replace(fold=details.get("fold", 0)), value.utcoffset()
+    if offset is None and isinstance(value, datetime):  # A validator has removed the zone.
+        return value
     if "offset" in details and offset is not None:
         return value.replace(tzinfo=timezone(offset, details["offset"] or ""))
     if "pytz" in details and isinstance(value, datetime):

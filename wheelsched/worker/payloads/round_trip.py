@@ -14,9 +14,10 @@ from decimal import Decimal
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
+from wheelsched.client.payload_details import Details, for_items
 from wheelsched.client.values import is_model
 from wheelsched.worker.payloads.annotations import class_of, field_members, is_record, item_members, key_members, value_members
-from wheelsched.worker.payloads.details import Details, field_of, for_items, restore
+from wheelsched.worker.payloads.details import field_of, restore
 
 _SIMPLE: Final = frozenset({str, int, bool, float, type(None)})
 _JSON: Final = _SIMPLE | {list, dict}

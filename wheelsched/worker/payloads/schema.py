@@ -10,10 +10,11 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.payload_details import Details, PayloadWithDetails
 from wheelsched.client.values import codec_for, is_model, to_plain
 from wheelsched.worker.payloads.aliases import has_one_way_aliases, with_readable_names
 from wheelsched.worker.payloads.annotations import class_of, is_record, members_of
-from wheelsched.worker.payloads.details import Details, restore
+from wheelsched.worker.payloads.details import restore
 from wheelsched.worker.payloads.round_trip import Rules, compare
 from wheelsched.worker.payloads.stored_details import DETAILS_NAME, split_details
 
@@ -88,6 +89,8 @@ class Schema:
         """Return `value` in a form that the client can encode, and what `decode` will lack of it. Raise if anything else would change."""
         if (type(value) is self.kind or self.kind is Any) and is_simple(value):
             return value, None
+        if type(value) is PayloadWithDetails:
+            value = dict(value)
         # Unknown fields are ignored, so a record of another class could pass for one whose fields all have defaults.
         if is_record(self.kind) and is_record(type(value)) and not isinstance(value, class_of(self.kind)):
             raise ValueError(f"got {type(value).__qualname__}")

@@ -14,11 +14,13 @@ from typing import Any, Final
 
 from wheelsched.client import NewJob
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.payload_details import Details, PayloadWithDetails, arguments_of, checksum, find_details, format_details, is_untyped
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX, LABELS_MAX
-from wheelsched.worker.payloads.details import Details
+from wheelsched.core.own_labels import DETAILS_LABEL
+from wheelsched.worker.payloads.details import with_field_names
 
 # The name of both the label and the field.
-DETAILS_NAME: Final = "wheelsched.details"
+DETAILS_NAME: Final = DETAILS_LABEL
 _QUOTED_NAME: Final = encode_json(DETAILS_NAME)
 
 
@@ -26,10 +28,12 @@ def with_details(new: NewJob, details: Details, checked_payload: Any, *, has_cod
     """Return `new` with the `details` of `checked_payload`, which hooks may have changed since. Raise ValueError if they have no room."""
     payload = decode_json(new.payload_raw)
     payloads = [payload] if new.payload is checked_payload else [payload, decode_json(encode_json(checked_payload))]
-    checksums, body = ",".join(dict.fromkeys(map(_checksum, payloads))), encode_json(details)
-    if len(text := f"{checksums} {body.decode()}") > LABEL_VALUE_LENGTH_MAX:
-        text = f"{checksums} {base64.b64encode(zlib.compress(body, 9)).decode()}"
+    text = format_details(map(checksum, payloads), details)
     if not has_codec and len(text) <= LABEL_VALUE_LENGTH_MAX and len(labels := new.labels or {}) < LABELS_MAX:
+        if type(new.payload) is dict and details != find_details(new.payload):
+            carrier = PayloadWithDetails(new.payload)
+            carrier.details = text
+            new = new.replace(payload=carrier)
         return new.replace(labels={**labels, DETAILS_NAME: text})
     if not isinstance(payload, dict):
         raise ValueError("its time zones, tuples or unset fields cannot be stored beside it; wrap it in a dataclass or a model")
@@ -45,15 +49,14 @@ def split_details(raw: bytes, labels: Mapping[str, str]) -> tuple[bytes, Details
     if isinstance(payload, dict) and DETAILS_NAME in payload:
         text, raw = payload.pop(DETAILS_NAME), encode_json(payload)
     checksums, _, body = str(text).partition(" ")
-    if _checksum(payload) not in checksums.split(","):
+    if checksum(payload) not in checksums.split(","):
         return raw, None
     try:
         details: Details = decode_json(body.encode() if body.startswith("{") else zlib.decompress(base64.b64decode(body)))
     except zlib.error:
         raise ValueError(f"{DETAILS_NAME} is damaged") from None
-    return raw, details
-
-
-def _checksum(payload: Any) -> str:
-    """Return a checksum that does not depend on how the JSON was formatted."""
-    return f"{zlib.crc32(encode_json(payload)):08x}"
+    if not is_untyped(text):
+        return raw, details
+    if arguments := arguments_of(payload):
+        return raw, {place: with_field_names(inner, arguments.get(place)) for place, inner in details.items()}
+    return raw, with_field_names(details, payload)

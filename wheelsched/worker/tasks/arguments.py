@@ -10,9 +10,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from wheelsched.client.encoding import decode, decode_json
+from wheelsched.client.payload_details import Details
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.outcomes import ArgumentsMismatch, encode_result
-from wheelsched.worker.payloads.details import Details, restore
+from wheelsched.worker.payloads.details import restore
 from wheelsched.worker.payloads.schema import Schema
 from wheelsched.worker.tasks.signature import HandlerTypes
 

@@ -19,7 +19,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
-from wheelsched.client.codec import fields_of
+from wheelsched.client.codec import drop_untyped_details, fields_of
 from wheelsched.client.codec_repeats import is_same_json
 from wheelsched.client.encoding import encode_json, encode_object
 from wheelsched.client.schedules import ScheduleOptions
@@ -173,8 +173,9 @@ def _marked(schedule: NewSchedule, app_name: str | None, *, hides_payloads: bool
     """Return the schedule with our labels, or unchanged if its own labels leave no room for them."""
     definition = json.loads(encode_object(schedule.body()))
     template = definition["job_template"]
-    for work in (template, *template.get("tasks", {}).values()) if hides_payloads else ():
-        if "payload" in work:
+    for work in (template, *template.get("tasks", {}).values()):
+        drop_untyped_details(work)  # They would change the digest of a schedule that an earlier release has stored.
+        if hides_payloads and "payload" in work:
             work["payload"] = MARK.decode()  # With a digest of the plain text, anyone could test guesses.
     canonical = json.dumps(definition, sort_keys=True)
     labels = {**(schedule.labels or {}), DEFINITION_LABEL: hashlib.sha256(canonical.encode()).hexdigest()[:16]}

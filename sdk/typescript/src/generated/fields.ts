@@ -73,6 +73,7 @@ export const RENAMED_FIELDS: ReadonlySet<string> = new Set([
   "on_conflict",
   "ordered_keys",
   "overlap_s",
+  "payload_details",
   "payload_ref",
   "rate_burst",
   "rate_per_key_per_s",

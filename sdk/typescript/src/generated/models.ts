@@ -1373,6 +1373,8 @@ export interface JobPatch {
   payload?: unknown | undefined;
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
+  /** The label `wheelsched.details` for the new payload, or empty for none. The Python SDK sends it. */
+  payloadDetails?: string | undefined;
   retry?: Retry | undefined;
   /** How long one attempt may run, in seconds. */
   timeoutS?: number | undefined;
@@ -1972,6 +1974,8 @@ export interface RunCreate {
   payload?: unknown | undefined;
   /** A blob uploaded within the last 24 hours, to use instead of `payload`. */
   payloadRef?: string | undefined;
+  /** The label `wheelsched.details` for the new payload, or empty for none. The Python SDK sends it. */
+  payloadDetails?: string | undefined;
 }
 
 export interface RunPage {
