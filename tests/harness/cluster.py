@@ -97,7 +97,7 @@ class TestCluster(VirtualCluster):
                 node.face.readiness().ready and None not in map(node.face.leaders.leader_of, self.groups)
                 for node in self.nodes.values()
                 if node.face is not None
-            ) or any(self.leader_of(group) is None for group in range(GROUP_COUNT)):
+            ) or any(self.leader_of(group) is None for group in range(min(GROUP_COUNT, self.settings.cluster.group_count))):
                 await asyncio.sleep(TICK_MS / 1000)
 
 

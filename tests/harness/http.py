@@ -29,6 +29,11 @@ def open_api(node: Node) -> Api:
     return _apis[node]
 
 
+def api_of(node: Node) -> Api:
+    """Return the API that `open_api` has given a node."""
+    return _apis[node]
+
+
 async def call(node: Node, method: str, path: str, body: Any = None, **headers: str) -> Any:
     """Send a request and return the response's JSON, or raise the error that it describes. Write `_` for `-` in header names."""
     return (await call_with_headers(node, method, path, body, **headers))[0]
