@@ -13,13 +13,27 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from tests.support.builders import EngineGroup, a_create, must
+from tests.support.builders import EngineGroup, a_create, an_id, must
+from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.blobs import make_ref, naming_key
 from wheelsched.model.fan_out import is_waiting_parent
+from wheelsched.model.flows import FlowTaskDefinition, encode_graph
 from wheelsched.model.job_keys import OnConflict
-from wheelsched.model.rows import DEFAULTED_KNOWN, DEFAULTED_RETRY, DEFAULTED_TIMEOUT, JobState
+from wheelsched.model.rows import (
+    DEFAULTED_KNOWN,
+    DEFAULTED_RETRY,
+    DEFAULTED_TIMEOUT,
+    JobSpec,
+    JobState,
+    decode_spec,
+    encode_row,
+    encode_spec,
+    job_key_of,
+    split_job,
+)
+from wheelsched.model.schedules import Definition, NextOccurrence
 from wheelsched.model.states import FINAL, Outcome, Status
 
 S = Status
@@ -67,6 +81,7 @@ class RulesStory:
     def play(self, step_count: int) -> None:
         weights = {self.create: 4, self.fan_out: 0.7, self.claim: 6, self.end_attempt: 4, self.set_defaults: 1}
         weights |= {self.run_now: 1, self.cancel: 0.5, self.discard: 1.5, self.redrive_parent: 1.5 * self.has_switched}
+        weights |= {self.run_flow: 0.5}
         for _ in range(step_count):
             self.rng.choices(list(weights), list(weights.values()))[0]()
             self._settle()
@@ -158,6 +173,26 @@ class RulesStory:
             rival = c.CreateWithKey(*astuple(a_create(f"rival{self._job_count}")), job_key=key, on_conflict=int(OnConflict.KEEP))
             assert self.group.do(rival).others == (parent.job_id,), "conflicts"
             self.reached["a child with a key is no rival"] += 1
+
+    def run_flow(self) -> None:
+        """Run a schedule's flow by hand, and compare the payload's details of the flow and of a task that inherits its payload."""
+        self._job_count += 1
+        name, is_format_9 = f"run{self._job_count}", self.group.state.format >= 9
+        graph = encode_graph([FlowTaskDefinition("inherits", "flows", encode_spec(JobSpec()))])
+        spec = encode_spec(JobSpec(graph=graph, labels={DETAILS_LABEL: "the template's"}))
+        definition = Definition(an_id(f"schedule of {name}"), "acme", name, "flows", spec=spec, payload=b"1")
+        assert not self.group.do(c.PutSchedule(encode_row(definition), NextOccurrence())).refusal
+        payload, details = self.rng.choice(((None, None), (b"2", None), (b"2", "the run's"), (b"2", "")))
+        reply = self.group.do(c.StartManualRun(an_id(name), "acme", name, payload=payload, payload_details=details))
+        expected = details if is_format_9 and details is not None else "the template's"
+        (task,) = (job for _, before, job in self.group.changes() if before is None and job.job_id != must(reply).job_id)
+        assert (self._details(reply.state), self._details(task)) == (expected, expected * is_format_9), "details"
+        self.reached["a task inherits its payload's details" if is_format_9 else "a task inherits only the payload"] += bool(expected)
+        self.reached["a run has its own details" if is_format_9 else "a run's details are ignored"] += bool(details)
+
+    def _details(self, job: JobState) -> str:
+        row = self.group.reader.get(keys.JOBS, job_key_of(self.group.group, job))
+        return decode_spec(split_job(row)[0]).labels.get(DETAILS_LABEL, "")
 
     def claim(self) -> None:
         if job := self._pick(S.QUEUED):

@@ -22,6 +22,10 @@ SITUATIONS = {
     "the function's policy applies",
     "the function's timeout applies",
     "a blob goes with its job",
+    "a task inherits its payload's details",
+    "a task inherits only the payload",
+    "a run has its own details",
+    "a run's details are ignored",
 }
 
 
