@@ -8,6 +8,8 @@
         The same, but the client library must not combine concurrent calls into one request. Only wheelsched's would do so.
     ADDRESS enqueue_apart JOBS BATCH CALLERS DUE_S
         The same, but each caller has a client and a connection of its own, as separate web processes do.
+    ADDRESS delay_async JOBS BATCH CALLERS DUE_S
+        The same as `enqueue` with a BATCH of 1, but Python calls a function's `delay_async`, and gives its app no client.
     ADDRESS in_turn JOBS
         Enqueues due jobs one after another, in Python with the blocking client. A tenth more go first, and are neither timed nor counted.
     ADDRESS celery JOBS

@@ -103,6 +103,7 @@ const commands = {
   },
 
   enqueue_unbatched: (...numbers) => commands.enqueue(...numbers),
+  delay_async: (...numbers) => commands.enqueue(...numbers),
 
   enqueue_apart: (jobs, batch, callers, dueS) => commands.enqueue(jobs, batch, callers, dueS, dueS > 0, callers),
 

@@ -83,6 +83,23 @@ async def enqueue(url: str, jobs: int, batch: int, callers: int, due_s: int, *, 
         return {"start_s": start_s, "end_s": time.time(), "unfinished": await count_unfinished(client)}
 
 
+async def delay_async(url: str, jobs: int, _batch: int, callers: int, due_s: int) -> Result:
+    function, numbers = App(url).function(name="noop", queue=QUEUE)(do_nothing), iter(range(jobs))
+    options: dict[str, Any] = {"run_at": datetime.fromtimestamp(due_s, UTC)} if due_s else {}
+
+    async def call() -> None:
+        for number in numbers:
+            key = str(uuid4()) if IS_UNTUNED else None
+            await function.options(idempotency_key=key, **options).delay_async(number, PADDING)
+
+    await function.task.find(job_key="none")  # The peers connect beforehand too.
+    start_s = time.time()
+    await asyncio.gather(*(call() for _ in range(callers)))
+    end_s = time.time()
+    async with AsyncClient(url) as client:
+        return {"start_s": start_s, "end_s": end_s, "unfinished": await count_unfinished(client)}
+
+
 def time_in_turn(send: Callable[[int], object], jobs: int, count_stored: Callable[[], int]) -> Result:
     warm_up = jobs // 10
     for number in range(warm_up):
@@ -183,6 +200,7 @@ if __name__ == "__main__":
         "enqueue": enqueue,
         "enqueue_unbatched": partial(enqueue, auto_batch=False),
         "enqueue_apart": partial(enqueue, is_apart=True),
+        "delay_async": delay_async,
         "in_turn": in_turn,
         "celery": celery,
         "fill": enqueue,

@@ -65,6 +65,7 @@ def all_loads(given: argparse.Namespace) -> list[Load]:
         Load(
             f"enqueue with a connection each, {callers}", partial(singles, command="enqueue_apart"), BULLMQ, 0.8, 1.2, has_typescript=True
         ),
+        Load(f"delay_async without app.using, {callers}", partial(singles, command="delay_async"), BULLMQ, 0.6, 1.2),
         single("one blocking create after another", partial(in_turn, command="in_turn"), floor=0.75, aim=1.0, has_typescript=True),
         Load("one Celery delay after another", partial(in_turn, command="celery"), REDIS, 0.5, 0.8),
         single("enqueue one at a time, and run", partial(measure_run, jobs=given.single_jobs, batch=1), floor=1.3, aim=2.0),

@@ -20,6 +20,7 @@ class AsyncConnection(Connection[float], asyncio.Protocol):
     """
 
     _transport: asyncio.Transport
+    owner: object = None  # It is kept alive for as long as the connection.
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__()

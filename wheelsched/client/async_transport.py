@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import socket
 import sys
 from collections import defaultdict, deque
@@ -34,6 +35,7 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
         self._room = asyncio.Semaphore(connections_max or sys.maxsize)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._idle: dict[str, deque[AsyncConnection]] = defaultdict(deque)
+        self._lookups: dict[str, asyncio.Future[Sequence[Any]]] = {}
         self._watchdogs = {address.url: _Watchdog(partial(self._is_silent, address)) for address in self._addresses}
 
     async def close(self) -> None:
@@ -112,21 +114,28 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
             return connection
         tls, name = (self._access.tls, writer.host.rstrip(".")) if writer.is_tls else (None, None)
         async with asyncio.timeout_at(began_s + _CONNECT_SHARE * request.timeout_s):
-            candidates = await _resolve(writer.host, writer.port)
+            candidates = await self._resolve(address.url)
             async with asyncio.timeout(self._connect_s(request)):
                 connected = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_S)
                 _, connection = await loop.create_connection(partial(AsyncConnection, loop), sock=connected, ssl=tls, server_hostname=name)
         return connection
 
-
-async def _resolve(host: str, port: int) -> Sequence[Any]:
-    """Return the host's socket addresses. Only a name needs the resolver's thread."""
-    kind: dict[str, Any] = {"type": socket.SOCK_STREAM, "proto": socket.IPPROTO_TCP}  # Given the protocol, asyncio sets TCP_NODELAY.
-    try:
-        return socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST, **kind)
-    except socket.gaierror:
-        pass
-    return await asyncio.get_running_loop().getaddrinfo(host, port, **kind)
+    async def _resolve(self, url: str) -> Sequence[Any]:
+        """Return a node's socket addresses. Only a name needs a thread, and requests share one, however long the resolver hangs."""
+        host, port = self._writers[url].host, self._writers[url].port
+        kind: dict[str, Any] = {"type": socket.SOCK_STREAM, "proto": socket.IPPROTO_TCP}  # Given the protocol, asyncio sets TCP_NODELAY.
+        try:
+            return socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST, **kind)
+        except socket.gaierror:
+            pass
+        if (lookup := self._lookups.get(url)) is None or lookup.done():
+            loop = asyncio.get_running_loop()
+            lookup = self._lookups[url] = loop.create_task(
+                loop.getaddrinfo(host, port, **kind), name="wheelsched lookup", context=contextvars.Context()
+            )
+            lookup.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its callers may all have given up.
+        await asyncio.wait([lookup])
+        return lookup.result()
 
 
 class _Watchdog:
@@ -136,6 +145,7 @@ class _Watchdog:
         self._is_silent = is_silent
         self._waiting: dict[asyncio.Timeout, None] = {}
         self._quiet_since_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def guard(self, sending: Awaitable[Exchanged]) -> Exchanged:
@@ -143,8 +153,9 @@ class _Watchdog:
         loop = asyncio.get_running_loop()
         if not self._waiting:
             self._quiet_since_s = loop.time()
-        if self._task is None or self._task.done():
-            self._task = loop.create_task(self._watch(), name="wheelsched watchdog")
+        if self._timer is None and (self._task is None or self._task.done()):
+            # Quick requests must leave no task behind. In a caller's context, a worker would also cancel it with that caller's handler.
+            self._timer = loop.call_at(self._quiet_since_s + QUIET_S, self._start, context=contextvars.Context())
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -157,7 +168,14 @@ class _Watchdog:
         self._quiet_since_s = loop.time()
         return exchanged
 
+    def _start(self) -> None:
+        self._timer = None
+        if self._waiting:
+            self._task = asyncio.create_task(self._watch(), name="wheelsched watchdog")
+
     async def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         if self._task is not None and self._task.cancel():
             await asyncio.wait({self._task})
 

@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import copy
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Final
 
@@ -29,6 +29,10 @@ BYTES_MAX: Final = 512 * 1024
 PAUSE_S: Final = 60.0
 # Asks the node to check the tenant's limits for each job, as it does for separate requests.
 _HEADERS: Final = {"Wheelsched-Admit": "each"}
+
+
+class _Withdrawn(Exception):
+    """A caller was cancelled while its batch waited for a connection."""
 
 
 class _Batch:
@@ -107,19 +111,26 @@ class AutoBatcher:
     async def _send(self, batch: _Batch) -> None:
         are_wanted = [not future.cancelled() for future in batch.futures]
         futures, items = [*compress(batch.futures, are_wanted)], [*compress(batch_items(batch.bodies, batch.keys), are_wanted)]
+
+        def withdraw_if_cancelled() -> None:
+            if any(future.cancelled() for future in futures):
+                raise _Withdrawn
+
         try:
             if items:
-                _finish(futures, await self._request(items, batch))
+                _finish(futures, await self._request(items, batch, withdraw_if_cancelled))
+        except _Withdrawn:
+            _finish(futures, [None] * len(futures))
         except Exception as error:  # the client is closed, or belongs to another loop
             for future in futures:
                 if not future.done():
                     future.set_exception(error)
 
-    async def _request(self, items: Sequence[bytes], batch: _Batch) -> Sequence[Job | WheelschedError | None]:
+    async def _request(self, items: Sequence[bytes], batch: _Batch, check: Callable[[], None]) -> Sequence[Job | WheelschedError | None]:
         transport, loop, body = self._calls.transport, batch.loop, b'{"jobs":[%b]}' % b",".join(items)
         try:
             answer = await transport.call(
-                "POST", "/v1/jobs:batch", body=body, headers=_HEADERS, repeat=Repeat.NEVER, deadline=batch.deadline
+                "POST", "/v1/jobs:batch", body=body, headers=_HEADERS, repeat=Repeat.NEVER, deadline=batch.deadline, before_sending=check
             )
             results = batch_values(answer.body, CreateResult, len(items))
         except WheelschedError as error:

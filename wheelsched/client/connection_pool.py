@@ -58,6 +58,7 @@ class ConnectionPool(Transport, Generic[C, L]):
         self._writers = {address.url: RequestWriter(address) for address in self._addresses}
         self._busy: set[C] = set()
         self._closed = False
+        self._keeps_idle = True
 
     @abstractmethod
     def _now_s(self) -> float:
@@ -82,6 +83,8 @@ class ConnectionPool(Transport, Generic[C, L]):
         try:
             if self._closed:
                 raise RuntimeError("the client is closed")
+            if request.before_sending is not None:
+                request.before_sending()
             connection.reader.expect(request.method)
             response = await connection.exchange(head, request, limit)
             is_reusable = connection.reader.stays_open
@@ -89,7 +92,7 @@ class ConnectionPool(Transport, Generic[C, L]):
             raise self._no_response(address, request, error) from error
         finally:
             self._busy.discard(connection)
-            if is_reusable and not self._closed:
+            if is_reusable and self._keeps_idle and not self._closed:
                 connection.idle_since_s = self._now_s()
                 idle.append(connection)
             else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import time
-from contextvars import ContextVar
 from datetime import timedelta
 from typing import Final
 
@@ -23,9 +22,6 @@ ENQUEUE_TIMEOUT_S_MAX: Final = 600.0
 _LAST_TRY_S: Final = 1.0
 # One failed try is routine, for example when a node has closed an idle connection.
 _FAILURES_BEFORE_WARNING: Final = 2
-
-# When the application made the current call, if that has had to wait for a thread since.
-called_at_s: Final = ContextVar("wheelsched_called_at_s", default=math.inf)
 
 
 def checked_enqueue_timeout(timeout_s: Seconds) -> float:
@@ -48,18 +44,15 @@ class OutageState:
     A worker's own node is routinely missing while that worker starts, so a wait for it is logged only after half of the deadline.
     """
 
-    __slots__ = ("failed_at_s", "is_own_node", "logged_at_s", "stored_at_s")
+    __slots__ = ("is_own_node", "logged_at_s", "stored_at_s")
 
     def __init__(self, *, is_own_node: bool = False) -> None:
         self.is_own_node = is_own_node
-        self.failed_at_s = self.logged_at_s = self.stored_at_s = -math.inf
+        self.logged_at_s = self.stored_at_s = -math.inf
 
     def new_deadline(self, timeout_s: float, waits: bool = True) -> EnqueueDeadline:
         """Return the deadline of a request that begins now."""
-        began_s = time.monotonic()
-        if self.failed_at_s > self.stored_at_s:  # The calls ahead of this one may have held every thread for their own deadlines.
-            began_s = min(began_s, called_at_s.get())
-        return EnqueueDeadline(self, timeout_s, began_s + timeout_s, waits)
+        return EnqueueDeadline(self, timeout_s, time.monotonic() + timeout_s, waits)
 
 
 class EnqueueDeadline(msgspec.Struct, gc=False):
@@ -92,7 +85,6 @@ class EnqueueDeadline(msgspec.Struct, gc=False):
         """Return how much of `wait_s` to pause after `error`, or None if there is no time for another try."""
         now_s, state = time.monotonic(), self.state
         if is_outage(error):
-            state.failed_at_s = now_s
             self.failure_count += 1
         last_try_s = min(_LAST_TRY_S, self.timeout_s / 4)
         # The pauses are added up too, because an application's tests may have frozen the clock.

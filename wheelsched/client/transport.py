@@ -20,7 +20,7 @@ import re
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -182,6 +182,7 @@ class Request(msgspec.Struct, frozen=True):
     is_claim: bool
     is_long_poll: bool = False
     until_s: float = math.inf
+    before_sending: Callable[[], None] | None = None
 
 
 # Any response shows that the node is alive, whatever its status.
@@ -286,6 +287,7 @@ class Transport(ABC):
         retries: int | None = None,
         deadline: EnqueueDeadline | None = None,
         is_upload: bool = False,
+        before_sending: Callable[[], None] | None = None,
     ) -> Answer:
         """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
@@ -304,6 +306,7 @@ class Transport(ABC):
             retries: Overrides the transport's number of retries.
             deadline: Limits a request that enqueues, and may allow it more retries.
             is_upload: Lets a try that begins before the `deadline` take its whole timeout.
+            before_sending: Is called when a try has its connection. It may raise an exception to withdraw the request.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         sent = {**headers} if headers else {}
@@ -324,7 +327,9 @@ class Transport(ABC):
                 try_s = left_s if left_s > TRY_S_MIN else TRY_S_MIN
             if first_try_s < try_s:
                 try_s = first_try_s
-            request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, try_until_s)
+            request = Request(
+                method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, try_until_s, before_sending
+            )
             address = self._addresses[self._base_index]
             try:
                 if failed is not None and tries == 1:

@@ -462,7 +462,7 @@ class App(LoadableApp):
     def using(self, client: AsyncClient) -> AbstractContextManager[None]:
         """Return a context manager in which tasks enqueue jobs through `client`, which must belong to the running event loop.
 
-        Wrap a web app's lifespan in it to share one connection pool, or use it to send a test's jobs to a test node.
+        Wrap a web app's lifespan in it to choose the client's options, or use it to send a test's jobs to a test node.
         """
         return self._producer.using(client)
 

@@ -47,3 +47,11 @@ def test_the_sdk_driver_enqueues_and_runs_every_job():
             worked = measurements.wait_result(ours, worker)
         assert produced["start_s"] < worked["last_start_s"] <= worked["end_s"]
         assert measurements.measure_enqueue(ours, url, jobs=7, batch=1) > 0  # it fails unless exactly these 7 jobs are unfinished
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_sdk_driver_stores_every_call_of_delay_async():
+    ours = systems.all_systems()[systems.OURS]
+    with ours.server() as url:
+        assert measurements.enqueue(ours, url, 70, 1, 0, "delay_async")["unfinished"] == 70

@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -139,14 +138,6 @@ async def test_a_hung_node_is_given_up_at_the_deadline(frozen_url, way):
                 case _:
                     with app.using(patient):
                         await task.create()
-
-
-async def test_the_wait_for_a_thread_counts_during_an_outage(refusing_url, clock, monkeypatch):
-    monkeypatch.setattr("wheelsched.worker.payloads.producer.time", SimpleNamespace(monotonic=lambda: 1e9))
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-    task = App(refusing_url).task("mail")(lambda job: None)
-    errors = await asyncio.gather(*(task.create() for _ in range(5)), return_exceptions=True)
-    assert all(isinstance(error, Unavailable) for error in errors) and clock.now_s < 30
 
 
 def test_a_job_that_needs_a_newer_format_is_not_waited_for():

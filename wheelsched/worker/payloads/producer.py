@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import os
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
@@ -15,7 +15,7 @@ import structlog
 from wheelsched.client import AsyncClient, Client, Codec, Job, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking_transport import finished
-from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, called_at_s
+from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT
 from wheelsched.client.fan_out_repeats import job_with_same_work
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
@@ -43,7 +43,7 @@ class PayloadReader(Protocol):
 class Producer:
     """Sends requests from synchronous and asynchronous code alike.
 
-    By default it uses blocking sockets, in a thread if the caller is async, so it belongs to no event loop and need not be closed.
+    It need not be closed. By default, synchronous callers share blocking sockets, and each event loop gets a client of its own.
 
     Attributes:
         on_enqueue: The hooks that may change each new job, in order.
@@ -91,6 +91,8 @@ class Producer:
         """Send later requests to these nodes."""
         self._base_urls, self._access = base_urls, access
         self._client = Client(base_urls, enqueue_timeout_s=self._enqueue_timeout_s or ENQUEUE_TIMEOUT_S_DEFAULT, codec=self.codec, **access)
+        # A thread keeps only the client of its latest event loop, so loops that are never closed do not pile up.
+        self._of_thread = threading.local()
 
     @contextmanager
     def using(self, client: AsyncClient) -> Iterator[None]:
@@ -105,28 +107,30 @@ class Producer:
             self._given = before
 
     async def call(self, call: Call[T]) -> T:
-        """Run a call that ends soon."""
-        if self.eager is not None:
-            return await call(self.eager(False))
-        if self._given is not None and self._given[1] is asyncio.get_running_loop():
-            return await call(self._given[0])
-        return await asyncio.to_thread(self._call_in_thread, call, time.monotonic())
-
-    def _call_in_thread(self, call: Call[T], at_s: float) -> T:
-        called_at_s.set(at_s)  # The thread has a copy of the caller's context.
-        return self.call_blocking("call", call)
-
-    async def call_long(self, call: Call[T]) -> T:
-        """Run a call that may wait for a long time. It holds no thread, which would starve other calls and could not be cancelled."""
+        """Run a call in async code. It holds no thread while it waits, and sends nothing more once it is cancelled."""
         if self.eager is not None:
             return await call(self.eager(False))
         if self._given is None:
-            async with AsyncClient(self._base_urls, codec=self.codec, **self._access) as client:
-                return await call(client)
+            return await call(self._client_of_loop())
         client, loop = self._given
         if loop is asyncio.get_running_loop():
             return await call(client)
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(client), loop))
+        future, check = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(client), loop)), _loop_check(loop)
+        try:
+            while not (await asyncio.wait([future], timeout=LOOP_CHECK_S))[0]:
+                check()
+            return future.result()
+        finally:
+            future.cancel()
+
+    def _client_of_loop(self) -> AsyncClient:
+        owner, kept = (asyncio.get_running_loop(), os.getpid()), self._of_thread
+        if getattr(kept, "owner", None) != owner:
+            from wheelsched.client.loop_client import client_for_running_loop  # A program that only blocks does without it.
+
+            kept.client, kept.owner = client_for_running_loop(self._base_urls, self._client), owner
+        client: AsyncClient = kept.client
+        return client
 
     def call_blocking(self, method: str, call: Call[T], *, blocking_method: str | None = None) -> T:
         """Run a call in synchronous code. `method` and `blocking_method` name its two forms for the error message."""
@@ -143,15 +147,25 @@ class Producer:
 
 
 def _result_from(loop: asyncio.AbstractEventLoop, future: concurrent.futures.Future[T]) -> T:
-    """Wait for a call on another thread's loop. The call's own timeouts need that loop, so warn if it stalls, and raise if it is closed."""
-    done, responded = threading.Event(), threading.Event()
+    """Wait for a call on another thread's loop."""
+    done, check = threading.Event(), _loop_check(loop)
     future.add_done_callback(lambda _: done.set())
-    responded.set()
     while not done.wait(LOOP_CHECK_S):
+        check()
+    return future.result()
+
+
+def _loop_check(loop: asyncio.AbstractEventLoop) -> Callable[[], None]:
+    """Return a periodic check that warns if another thread's loop stalls, and raises if it is closed. A call's timeouts need that loop."""
+    responded = threading.Event()
+    responded.set()
+
+    def check() -> None:
         if loop.is_closed():
             raise RuntimeError("the event loop of the client in app.using was closed during this call, which may have taken effect")
         if not responded.is_set():
             log.warning("client_loop_blocked", waited_s=LOOP_CHECK_S)
         responded.clear()
         loop.call_soon_threadsafe(responded.set)
-    return future.result()
+
+    return check
