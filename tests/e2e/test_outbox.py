@@ -22,6 +22,7 @@ from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -189,22 +190,80 @@ def test_a_stream_of_new_rows_does_not_starve_a_row_that_was_skipped(url: str, c
     assert scalar(url, "SELECT position FROM deleted WHERE id = 2") <= 5
 
 
-def test_a_forbidden_queue_rejects_its_row_but_a_wrong_token_rejects_none(url: str, tmp_path: Path, make_node: MakeNode) -> None:
-    (tmp_path / "token").write_text(admin_token := "wst_" + "a" * 43)
+@pytest.fixture
+def admin(tmp_path: Path, make_node: MakeNode) -> Iterator[tuple[str, Client]]:
+    """The URL of a node that needs tokens, and its administrator's client."""
+    (tmp_path / "token").write_text(token := "wst_" + "a" * 43)
     node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": tmp_path / "token"})
     node.start()
+    with Client(node.url, token=token) as client:
+        yield node.url, client
+
+
+def test_a_row_that_a_relays_token_may_not_send_waits_for_another_relay(url: str, admin: tuple[str, Client]) -> None:
+    node_url, full = admin
     outbox = Outbox(url)
     outbox.create_table()
-    commit(url, outbox, NewJob("secret"), NewJob("ship", 1))
-    with Client(node.url, token=admin_token) as admin:
-        consumer = admin.tokens.create("consumer", scopes=["read"]).token
-        producer = admin.tokens.create("producer", scopes=["produce"], queues=["ship"]).token
-    with Client(node.url, token=consumer) as client, pytest.raises(Forbidden):
-        Relay(outbox, client).flush()
-    assert outbox.rejected() == []
-    with Client(node.url, token=producer) as client:
-        assert Relay(outbox, client).flush() == 1
-    assert [row.error.partition(":")[0] for row in outbox.rejected()] == ["forbidden"]
+    keyed = [NewJob("pdf", number, job_key="k", on_conflict="replace", delay_s=600) for number in (7, 8)]
+    commit(url, outbox, *(NewJob("pdf", number) for number in range(5)), *keyed, NewJob("ship", 1), NewJob("ship", 2, job_key="k"))
+    for options in ({"scopes": ["read"]}, {"scopes": ["produce"], "queues": ["ship"]}):
+        with Client(node_url, token=full.tokens.create(options["scopes"][0], **options).token) as client, pytest.raises(Forbidden):
+            Relay(outbox, client, batch_size=2).flush()
+    assert (payloads(full), payloads(full, "pdf"), outbox.rejected()) == ([1, 2], [], [])
+    assert Relay(outbox, full).flush() == 7
+    assert [job.payload for job in full.jobs.iterate(queue="pdf", status="SCHEDULED") if job.job_key] == [8]
+
+
+def test_forbidden_rows_neither_slow_a_relay_down_nor_make_it_unready(
+    url: str, admin: tuple[str, Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node_url, full = admin
+    outbox, clock, waits, sent = Outbox(url), [0.0], [], []
+    outbox.create_table()
+    commit(url, outbox, NewJob("pdf"))
+    monkeypatch.setattr("wheelsched.outbox.relay.time", SimpleNamespace(monotonic=lambda: clock[0], time_ns=time.time_ns))
+
+    def between_rounds(wait_s: float) -> None:
+        clock[0] += 5
+        waits.append((wait_s, relay._readiness_problem()))
+        commit(url, outbox, NewJob("ship", len(waits))) if len(waits) < 9 else relay.stop()
+
+    with Client(node_url, token=full.tokens.create("ship", scopes=["produce"], queues=["ship"]).token) as client, capture_logs() as logs:
+        relay = Relay(outbox, client)
+        send = relay._send
+        monkeypatch.setattr(relay, "_send", lambda rows: sent.extend(row.id for row in rows) or send(rows))
+        monkeypatch.setattr(relay._stopping, "wait", between_rounds)
+        relay.run()
+    assert waits == [(0.2, None)] * 9 and payloads(full) == list(range(1, 9))
+    assert sent.count(1) == [log["event"] for log in logs].count("outbox_rows_forbidden") == 3
+
+
+def test_the_worker_command_relays_from_a_url_to_its_own_node_without_an_application(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The command and the trigger are those of the TypeScript guide."""
+    blocks = list(all_blocks_of(ROOT / "docs/guides/typescript.md"))
+    (trigger,) = [block.text for block in blocks if "INSERT INTO wheelsched_outbox" in block.text]
+    (command,) = [line for block in blocks for line in block.text.splitlines() if line.startswith("wheelsched worker --outbox")]
+    Outbox(url).create_table()
+    with psycopg.connect(url) as connection:
+        connection.execute("CREATE TABLE users (email text);" + trigger)
+    monkeypatch.delenv("WHEELSCHED_URL", raising=False)
+    variables = os.environ | {"DATABASE_URL": url, "WHEELSCHED_DATA_DIR": str(tmp_path / "jobs")}
+    shell = ["sh", "-c", f'exec "$0" -m {command}', sys.executable]
+    with subprocess.Popen(shell, cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True) as worker:
+        try:
+            assert any(line.startswith("relaying the outbox") for line in worker.stdout)
+            for email, end in (("eve", "rollback"), ("ada", "commit")):
+                with psycopg.connect(url) as connection:
+                    connection.execute("INSERT INTO users VALUES (%s)", [email])
+                    getattr(connection, end)()
+            wait_until(lambda: scalar(url, "SELECT count(*) FROM wheelsched_outbox") == 0, timeout_s=120)
+            with Client(data_dir=tmp_path / "jobs") as client:
+                assert payloads(client, "mail") == [{"to": "ada"}]
+        finally:
+            worker.terminate()
+    assert worker.returncode == 0
 
 
 def test_rows_over_a_quota_wait_and_hold_up_no_others(url: str, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

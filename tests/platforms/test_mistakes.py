@@ -14,4 +14,4 @@ def test_a_path_in_place_of_a_module_is_a_usage_error(name, monkeypatch):
     with pytest.raises(UsageError, match="is not MODULE:APP"):
         command.run_worker(name, command.WorkerOptions())
     with pytest.raises(UsageError, match="is not MODULE:OUTBOX"):
-        command._load_outboxes(name)
+        command.load_outboxes(name)

@@ -51,21 +51,23 @@ def _fields_of(synced: Synced) -> dict[str, Any]:
 
 
 @click.command()
-@click.argument("application", metavar="MODULE:APP")
+@click.argument("application", metavar="[MODULE:APP]", required=False)
 @worker_options
 @json_option
-def worker(output: Output, application: str, **options: Any) -> int:
+def worker(output: Output, application: str | None, **options: Any) -> int:
     """Run an application's handlers.
 
     APP is a `wheelsched.worker.App`. The current directory is searched first for MODULE. On Ctrl-C or SIGTERM, running handlers may finish.
+    Without MODULE:APP, the command only relays --outbox.
 
     \b
     Example:
       wheelsched worker shop.tasks:app --reload
       wheelsched worker shop.tasks:app --queues mail,pdf --slots 20 --monitor 8081 --log-format json
       wheelsched worker shop.tasks:app --schedules prune
+      wheelsched worker --outbox postgresql://shop@db/shop
     """
-    if not application.startswith("wheelsched."):  # The executable contains the demo's application.
+    if application is None or not application.startswith("wheelsched."):  # The executable contains the demo's application.
         require_python_package("worker")
     try:
         summary = run_worker(application, WorkerOptions.of(options), say=output.say)

@@ -12,7 +12,8 @@ Guarantees:
 
 - Each committed row makes exactly one job. A row holds its idempotency key and a request that never changes, and is deleted only after the
   server has acknowledged the job. A relay that dies in between sends the same request again.
-- A row that the server rejects is kept with its error, and holds up no other row.
+- A row that the server rejects is kept with its error, and holds up no other row. One that a relay's token may not send waits for
+  another relay.
 - Committed rows with the same queue and job key become jobs in the order in which they were added, however many relays run.
 
 A relay leases rows so that other relays do not send them too, but no guarantee depends on that. A row that is sent twice makes one job, and

@@ -14,7 +14,6 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
-from pkgutil import resolve_name
 from typing import Final
 
 from wheelsched import tracing
@@ -24,14 +23,15 @@ from wheelsched.core.data_dirs import DATA_DIR_VARIABLE, data_dir_of
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.urls import URL_VARIABLE
-from wheelsched.outbox import Outbox, Relay
-from wheelsched.worker import reloader
+from wheelsched.outbox import Relay
+from wheelsched.worker import relay_command, reloader
 from wheelsched.worker.app import App, _access_with, load_app
 from wheelsched.worker.attempt import logs
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
+from wheelsched.worker.outbox_option import is_import_name, load_outboxes
 from wheelsched.worker.own_node import describe_own_node, running_own_node
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.throttle import take_inherited_slots
@@ -54,13 +54,13 @@ class Summary:
         return self.schedules is not None and bool(self.schedules.broken)
 
 
-def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[[str], object] | None = None) -> Summary:
+def run_worker(application: str | App | None, options: WorkerOptions, *, say: Callable[[str], object] | None = None) -> Summary:
     """Run a worker until SIGTERM or SIGINT. Call this from the main thread.
 
     Raises `UsageError` for options or an application that cannot work, and `WheelschedError` if the server rejects the worker.
 
     Args:
-        application: The app, or its `MODULE:APP`, which is looked for in the current directory first.
+        application: The app, or its `MODULE:APP`, which is looked for in the current directory first. With None, only relay.
         options: With `reload`, this process only supervises, and runs its own command line again in a child.
         say: Receives the sentences that are meant for a person. The default prints them.
     """
@@ -68,8 +68,10 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     command = Command()
     use_utf8_output()
     say = say or (lambda text: print(text, flush=True))
-    if isinstance(application, str):
-        if not _is_import_name(application):
+    if application is None:
+        relay_command.check_options(options)
+    elif isinstance(application, str):
+        if not is_import_name(application):
             raise UsageError(f"{application!r} is not MODULE:APP, such as shop.tasks:app")
         # `python -m` does this too, but an installed command starts with its own folder on the path.
         sys.path.insert(0, os.getcwd())
@@ -82,6 +84,9 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         init_process.become_init(command.arguments)
     logs.choose(options.log_level, options.log_format)
     logs.before_import()
+    if application is None:
+        relay_command.run_relays(options, say)
+        return Summary()
     if options.reload and not is_deploy_step and not reloader.attach_to_supervisor():
         # The node outlasts the reloads, unless only the application names its directory.
         with own_node_for(options, [] if options.url is None else urls_of(options.url)):
@@ -137,7 +142,7 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
         if options.monitor is not None:
             stack.enter_context(serving(options.monitor, watchdog))
-        outboxes = [outbox for name in options.outboxes for outbox in _load_outboxes(name)]
+        outboxes = [outbox for name in options.outboxes for outbox in load_outboxes(name)]
         urls, access = settings.base_urls if options.url is None else options.url, _access_with(options.access, settings.access)
         if app._check_relays is not None:
             with Client(urls, timeout_s=_CHECK_TIMEOUT_S, retries=0, **access) as client:
@@ -170,11 +175,6 @@ async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say:
     return synced
 
 
-def _is_import_name(name: str) -> bool:
-    """Return True for MODULE:NAME. Python would take a path such as `./tasks.py` for a relative import, and raise `TypeError`."""
-    return name.count(":") == 1 and all(name.split(":")) and not name.startswith(".")
-
-
 def _load(application: str) -> App:
     module = application.partition(":")[0]
     try:
@@ -187,20 +187,6 @@ def _load(application: str) -> App:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # a module that the application imports
         raise UsageError(f"cannot find the module {error.name} in {os.getcwd()} or on the Python path") from error
-
-
-def _load_outboxes(name: str) -> list[Outbox]:
-    """Return the outbox, or the list of outboxes, that `name` refers to."""
-    if not _is_import_name(name):
-        raise UsageError(f"--outbox {name!r} is not MODULE:OUTBOX, such as shop.db:outbox")
-    try:
-        found = resolve_name(name)
-    except (ImportError, AttributeError) as error:
-        raise UsageError(f"cannot load --outbox {name}: {error}") from error
-    outboxes = found if isinstance(found, list) else [found]
-    if not all(isinstance(outbox, Outbox) for outbox in outboxes):
-        raise UsageError(f"--outbox {name} has the type {type(found).__name__}; expected an Outbox")
-    return outboxes
 
 
 def _is_raised_by_application(error: Exception) -> bool:
@@ -221,7 +207,12 @@ def _queues(app: App, wanted: Sequence[str], name: str) -> tuple[str, ...]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run `python -m wheelsched.worker`, and return the exit code: 2 for a usage error, 5 if no node is available, otherwise 1 or 0."""
     parser = argparse.ArgumentParser(prog="python -m wheelsched.worker", description="Run an application's handlers.", allow_abbrev=False)
-    parser.add_argument("application", metavar="MODULE:APP", help="A wheelsched.worker.App, such as shop.tasks:app.")
+    parser.add_argument(
+        "application",
+        nargs="?",
+        metavar="MODULE:APP",
+        help="A wheelsched.worker.App, such as shop.tasks:app. Without it, only relay --outbox.",
+    )
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
     try:

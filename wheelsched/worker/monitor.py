@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from http.server import BaseHTTPRequestHandler
@@ -31,6 +31,21 @@ _STACK_FRAMES_MAX: Final = 20
 _REQUEST_TIMEOUT_S: Final = 5.0
 # The fields of `WorkerStatistics` that can go down. All others are counters.
 _GAUGES: Final = frozenset({"running", "reporting"})
+
+
+class RelayProbes:
+    """The probes of a worker's running relays."""
+
+    def __init__(self, relays: Sequence[Relay]) -> None:
+        self._relays = relays
+
+    def liveness_problem(self) -> str | None:
+        """Return why a relay needs a new process."""
+        return next(filter(None, map(Relay._liveness_problem, self._relays)), None)
+
+    def readiness_problem(self) -> str | None:
+        """Return why an outbox is not being relayed."""
+        return self.liveness_problem() or next(filter(None, map(Relay._readiness_problem, self._relays)), None)
 
 
 class Watchdog:
@@ -73,7 +88,7 @@ class Watchdog:
 
     def liveness_problem(self) -> str | None:
         """Return why the worker should be restarted. An unreachable server is no such reason, because a restart would not help."""
-        return self._loop_problem() or next(filter(None, map(Relay._liveness_problem, self._relays)), None)
+        return self._loop_problem() or RelayProbes(self._relays).liveness_problem()
 
     def _loop_problem(self) -> str | None:
         blocked_s = self.blocked_s
@@ -87,7 +102,7 @@ class Watchdog:
         is_recent = failed_at_s is not None and time.monotonic() - failed_at_s < CLAIMS_HEALTHY_AFTER_S
         if is_recent or self.app.statistics().claim_errors != self._claim_errors:
             return "claims are failing; see claim_failed in the log"
-        return self.liveness_problem() or next(filter(None, map(Relay._readiness_problem, self._relays)), None)
+        return self._loop_problem() or RelayProbes(self._relays).readiness_problem()
 
     def _watch(self) -> None:
         while not self._stopped.wait(_TICK_S):
@@ -115,8 +130,10 @@ class Watchdog:
         self._has_responded, self._has_warned = True, False
 
 
-def metrics_of(watchdog: Watchdog) -> str:
+def metrics_of(watchdog: Watchdog | RelayProbes) -> str:
     """Return the worker's metrics in Prometheus' text format."""
+    if isinstance(watchdog, RelayProbes):
+        return f"# TYPE wheelsched_worker_ready gauge\nwheelsched_worker_ready {int(watchdog.readiness_problem() is None)}\n"
     statistics = asdict(watchdog.app.statistics())
     gauges = {
         "slots": watchdog.app.slots,
@@ -132,7 +149,7 @@ def metrics_of(watchdog: Watchdog) -> str:
 
 
 @contextmanager
-def serving(address: tuple[str, int], watchdog: Watchdog) -> Iterator[None]:
+def serving(address: tuple[str, int], watchdog: Watchdog | RelayProbes) -> Iterator[None]:
     """Serve `/livez`, `/readyz` and `/metrics`. Raise `UsageError` if the address cannot be used."""
     probes = {"/livez": watchdog.liveness_problem, "/readyz": watchdog.readiness_problem}
 

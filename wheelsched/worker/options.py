@@ -139,7 +139,13 @@ OPTIONS: Final = (
     Option("slots", ("--slots",), "How many jobs run at once. Overrides the application's slots.", "NUMBER", _slots),
     Option("grace_s", ("--grace",), "How long handlers may take to finish at shutdown. Overrides grace_s.", "DURATION", _duration_s),
     Option("reload", ("--reload",), "Restart when a Python file changes. For development.", is_flag=True),
-    Option("outboxes", ("--outbox",), "Also relay this transactional outbox; may be repeated.", "MODULE:OUTBOX", multiple=True),
+    Option(
+        "outboxes",
+        ("--outbox",),
+        "Relay this transactional outbox, or the one in this database; may be repeated.",
+        "MODULE:OUTBOX|URL",
+        multiple=True,
+    ),
     Option(
         "schedules",
         ("--schedules",),

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import time
+import traceback
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -21,7 +22,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.fake_server import FakeServer, Fault
+from wheelsched.client import NewJob
 from wheelsched.outbox import Outbox, Relay
+from wheelsched.worker.command import run_worker
+from wheelsched.worker.options import UsageError, WorkerOptions
+from wheelsched.worker.outbox_option import load_outboxes
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -91,9 +96,9 @@ class Worker:
     def write(self, setup: str = "") -> None:
         (self.folder / "tasks.py").write_text(TASKS.format(setup=setup))
 
-    def start(self, *options: str, command: tuple[str, ...] = MODULE) -> subprocess.Popen[bytes]:
+    def start(self, *options: str, command: tuple[str, ...] = MODULE, app: tuple[str, ...] = ("tasks:app",)) -> subprocess.Popen[bytes]:
         with (self.folder / "log").open("wb") as log:
-            arguments = [sys.executable, "-P", "-m", *command, "tasks:app", "--url", self.server.url, *options]
+            arguments = [sys.executable, "-P", "-m", *command, *app, "--url", self.server.url, *options]
             self.process = subprocess.Popen(arguments, cwd=self.folder, stdout=subprocess.DEVNULL, stderr=log)
         return self.process
 
@@ -308,6 +313,47 @@ def test_a_missing_outbox_table_makes_a_worker_unready(tmp_path: Path, monkeypat
     relay.run()
     engine.dispose()
     assert stalled == [True, False, True]
+
+
+@pytest.mark.slow
+def test_without_an_application_the_command_relays_from_a_url_and_serves_probes(worker: Worker) -> None:
+    import sqlalchemy as sa
+
+    outbox = Outbox(engine := sa.create_engine(f"sqlite:///{worker.folder}/db", poolclass=sa.NullPool))
+    outbox.create_table()
+    with engine.begin() as connection:
+        outbox.add(connection, NewJob("mail", "ada"))
+    worker.start("--outbox", "sqlite:///db", "--monitor", "0", app=())
+    until(lambda: [job.queue for job in list(worker.server.jobs.values())] == ["mail"])
+    assert (worker.get("/livez")[0], worker.get("/readyz")[0], worker.metrics()) == (200, 200, {"ready": 1})
+    assert worker.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "message"), [({}, "give MODULE:APP"), ({"outboxes": ["sqlite://"], "slots": 2}, "--slots needs an application")]
+)
+def test_without_an_application_the_command_needs_an_outbox_and_no_option_for_handlers(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        run_worker(None, WorkerOptions(**options))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("url", "message"),
+    [
+        ("postgresql://shop:hunter2@127.0.0.1/shop?schema=public", "Prisma's schema"),
+        ("postgres://shop:a@hunter2@127.0.0.1/shop", "percent-encode"),
+        ("postgres://shop:hunter2/a@127.0.0.1/shop", "percent-encode"),
+        ("host=127.0.0.1 password=hunter2", "not MODULE:OUTBOX or a URL"),
+        ("nosuch://shop:hunter2@127.0.0.1/shop", "not a URL that SQLAlchemy accepts"),
+        ("mysql+cymysql://shop:hunter2@127.0.0.1/shop", "driver, cymysql"),
+        ("postgresql+asyncpg://shop:hunter2@127.0.0.1/shop", "asynchronous driver"),
+    ],
+)
+def test_an_unusable_database_url_is_a_usage_error_without_its_password(url: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message) as raised:
+        load_outboxes(url)
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
 def is_running(pid: int) -> bool:
