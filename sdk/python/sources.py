@@ -18,6 +18,7 @@ OWN = (
     "testing/__init__",
     "testing/perform",
     "testing/threads",
+    "testing/transactions",
     "tracing",
     "webhooks",
     "worker",

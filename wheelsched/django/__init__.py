@@ -9,7 +9,8 @@
 
     python manage.py wheelsched worker
 
-`app` is the project's `App`, built from the setting `WHEELSCHED`. `Backend` is a backend for Django's Tasks API.
+`app` is the project's `App`, and `client` its blocking `Client`. Both are built from the setting `WHEELSCHED`. `Backend` is a backend for
+Django's Tasks API.
 
 Read `conf.py` first, then `worker.py`, which finds the tasks, and `outbox.py`. Django imports this package before its models can be used,
 so the names here are loaded on first use.
@@ -20,13 +21,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from wheelsched.client import Client
     from wheelsched.django.backend import Backend
     from wheelsched.django.outbox import create_on_commit
     from wheelsched.worker import App
 
     app: App
+    client: Client
 
-__all__ = ["Backend", "app", "create_on_commit"]
+__all__ = ["Backend", "app", "client", "create_on_commit"]
 
 
 def __getattr__(name: str) -> Any:
@@ -34,6 +37,10 @@ def __getattr__(name: str) -> Any:
         from wheelsched.django.conf import get_app
 
         return get_app()
+    if name == "client":
+        from wheelsched.django.conf import get_client
+
+        return get_client()
     if name == "Backend":
         from wheelsched.django.backend import Backend
 

@@ -83,7 +83,7 @@ class _LazyPackage(ModuleType):
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         if importlib.util.find_spec(module := f"{__name__}.{_MODULES[name]}") is None:
-            raise ImportError(f"{name} needs the full package and Python 3.14; with wheelsched-sdk, use perform or app.running_eagerly()")
+            raise ImportError(f"{name} needs the full package; with wheelsched-sdk, use perform or app.running_eagerly()")
         return getattr(importlib.import_module(module), name)
 
     def __setattr__(self, name: str, value: Any) -> None:

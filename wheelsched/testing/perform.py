@@ -18,6 +18,7 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
+from wheelsched.testing.transactions import joining_test_transaction
 from wheelsched.worker.attempt.current import local_claim
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of
 from wheelsched.worker.attempt.hooks import Hooks
@@ -92,9 +93,9 @@ async def perform(
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
-    A handler runs in this process, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
-    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run`, `flow_task`,
-    `job_key`, `parent` and `children` set the `Job` properties of the same names.
+    A handler runs in this process, even with `processes=True`, so that a test's patches apply. In a Django test, it shares the test's
+    transaction. The arguments `attempt`, `max_attempts`, `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`,
+    `data_interval`, `trigger`, `flow_run`, `flow_task`, `job_key`, `parent` and `children` set the `Job` properties of the same names.
 
     Args:
         handler: A `Task`, any function that takes a `Job`, or a `Function`, whose payload is `{"args": [...], "kwargs": {...}}`.
@@ -173,19 +174,21 @@ async def run_batch(
     task: BatchTask, claims: Sequence[ClaimedJob], *, hooks: Hooks | None = None, link: LocalLink | None = None
 ) -> list[Ended]:
     """Run a batch handler on claimed jobs without waiting for more, and leave it to the caller to report them."""
-    with (
-        closing(_starter_for(task, hooks)) as starter,
-        closing(Batches({task.kind: starter}, lambda *_: True, has_hooks=bool(hooks and hooks.around))) as batches,
-    ):
-        return await asyncio.gather(*(_run_with(batches, task, claimed, link=link) for claimed in claims))
+    async with joining_test_transaction():
+        with (
+            closing(_starter_for(task, hooks)) as starter,
+            closing(Batches({task.kind: starter}, lambda *_: True, has_hooks=bool(hooks and hooks.around))) as batches,
+        ):
+            return await asyncio.gather(*(_run_with(batches, task, claimed, link=link) for claimed in claims))
 
 
 async def run_attempt(
     task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None, link: LocalLink | None = None
 ) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
-    with closing(_starter_for(task, hooks)) as starter:
-        return await _run_with(starter, task, claimed, cancel_requested=cancel_requested, link=link)
+    async with joining_test_transaction():
+        with closing(_starter_for(task, hooks)) as starter:
+            return await _run_with(starter, task, claimed, cancel_requested=cancel_requested, link=link)
 
 
 def _starter_for(task: Task[Any], hooks: Hooks | None) -> Starter:

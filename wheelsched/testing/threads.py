@@ -9,7 +9,8 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -97,11 +98,31 @@ def run_serving_handlers(work: Coroutine[Any, Any, T], loop: LoopThread) -> T:
 
 def _run_with_asgiref(work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on a loop of asgiref, which also hands this thread the ORM queries of `async def` handlers."""
-    from asgiref.sync import async_to_sync, sync_to_async
+    from asgiref.sync import async_to_sync
+
+    async def run() -> T:
+        with using_asgiref_thread():
+            return await work
+
+    return async_to_sync(run)()
+
+
+def has_test_thread() -> bool:
+    """Return True if plain handlers already go to a test's thread."""
+    return _TO_TEST_THREAD.get() is not None
+
+
+@contextmanager
+def using_asgiref_thread() -> Iterator[None]:
+    """Run the plain handlers that start in the block in the thread in which Django runs the queries of asynchronous code."""
+    from asgiref.sync import sync_to_async
 
     handed_over: list[asyncio.Future[None]] = []
-
-    return async_to_sync(_with_test_thread)(work, lambda call: handed_over.append(asyncio.ensure_future(sync_to_async(call)())))
+    token = _TO_TEST_THREAD.set(lambda call: handed_over.append(asyncio.ensure_future(sync_to_async(call)())))
+    try:
+        yield
+    finally:
+        _TO_TEST_THREAD.reset(token)
 
 
 async def _with_test_thread(work: Coroutine[Any, Any, T], to_test_thread: Callable[[Call], object]) -> T:

@@ -19,12 +19,12 @@ from django.utils import timezone
 from shop.models import Order
 from shop.tasks import ask_for_review, count_orders, ship
 
-from wheelsched.django import Backend, app, create_on_commit, worker
+from wheelsched.django import Backend, app, client, create_on_commit, worker
 from wheelsched.django.conf import get_client, install_defaults, read_settings
 from wheelsched.django.models import OutboxRow
 from wheelsched.django.outbox import get_outbox
 from wheelsched.outbox import Relay
-from wheelsched.testing import SyncTestNode
+from wheelsched.testing import SyncTestNode, perform, perform_batch
 from wheelsched.worker import App, ResultUnavailable, Retry, current_job
 
 API = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
@@ -241,6 +241,39 @@ class TasksApi(WithNode, TestCase):
         self.assertNotIn("this", sys.modules)
 
 
+class WithoutNode(TestCase):
+    def setUp(self):
+        self.call = {"args": [Order.objects.create(email="ada").pk]}
+
+    async def test_perform_shares_the_transaction_of_an_async_test(self):
+        self.assertIsNone((await perform(ship, self.call)).exception)
+        self.assertEqual((await perform(ask_for_review, self.call)).result, "asked ada")
+        self.assertTrue((await Order.objects.aget()).shipped)
+
+    def test_perform_shares_the_transaction_under_asyncio_run(self):
+        self.assertIsNone(asyncio.run(perform(ship, self.call)).exception)
+        self.assertEqual(asyncio.run(perform(ask_for_review, self.call)).result, "asked ada")
+        self.assertTrue(Order.objects.get().shipped)
+        self.assertFalse(connection.allow_thread_sharing)
+
+    def test_perform_batch_shares_the_transaction(self):
+        @App().batch("orders", max_size=2)
+        def place(jobs):
+            Order.objects.bulk_create(Order(email=job.payload) for job in jobs)
+
+        self.assertEqual([end.exception for end in asyncio.run(perform_batch(place, ["bob", "eve"]))], [None, None])
+        self.assertEqual(Order.objects.count(), 3)
+
+    def test_eager_mode_runs_a_django_task_in_place(self):
+        with app.running_eagerly():
+            for result in (count_orders.enqueue("ada"), count_all.enqueue()):
+                result.refresh()
+                self.assertEqual((result.status, result.return_value), ("SUCCESSFUL", 1))
+            with self.assertRaises(ZeroDivisionError), self.assertLogs(API, "ERROR"):
+                divide.enqueue(1, 0)
+        self.assertFalse(OutboxRow.objects.exists())
+
+
 class Outboxes(WithNode, TransactionTestCase):
     def test_only_committed_rows_are_relayed_and_keys_keep_their_order(self):
         with transaction.atomic():
@@ -280,6 +313,13 @@ class Outboxes(WithNode, TransactionTestCase):
             self.assertEqual(len(self.node.work_off(own)), not eager)
             self.assertEqual([order.email for order in Order.objects.all()], ["yes"])
             Order.objects.all().delete()
+
+    def test_the_exported_client_is_the_configured_one_and_does_not_wait_for_the_commit(self):
+        self.assertIs(client, get_client())
+        with transaction.atomic():
+            client.jobs.create_many([ship.new(7)])
+            transaction.set_rollback(True)
+        self.node.assert_created(ship.new(7), count=1)
 
     def test_a_database_without_a_relay_is_rejected(self):
         with self.assertRaisesRegex(ImproperlyConfigured, "OUTBOX_DATABASES"):

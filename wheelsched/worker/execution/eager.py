@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, NewJob
+from wheelsched.client.blocking_transport import finished
 from wheelsched.client.codec import unseal
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.errors import NotFound
@@ -43,6 +44,11 @@ class Eager:
 
     def __call__(self, is_blocking: bool) -> Any:
         return _EagerClient(self, is_blocking)
+
+    def run_as(self, job_id: str, task: Task[Any], new: NewJob) -> None:
+        """Run a job of a task that is not registered on the app, and keep it in `finished` under `job_id`."""
+        claimed = local_claim(new.replace(payload=unseal(task._producer.codec, new.payload_raw)))
+        finished(_EagerClient(self, True)._finish(replace(claimed, job_id=job_id), task))
 
 
 class _EagerClient:
@@ -95,8 +101,8 @@ class _EagerClient:
         children = (job for job in self._eager.children[parent] if status in (None, job.status) and queue in (None, job.queue))
         return client.Page(items=tuple(children), next_cursor=None)
 
-    async def _finish(self, claimed: ClaimedJob) -> client.Job:
-        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), local_job(claimed)
+    async def _finish(self, claimed: ClaimedJob, task: Task[Any] | None = None) -> client.Job:
+        task, job = task or self._eager.tasks[claimed.queue]._for_job(claimed), local_job(claimed)
         token = CURRENT.set(job)
         try:
             end = succeeded(claimed.lease_token, await self._run(task, job))
@@ -105,8 +111,8 @@ class _EagerClient:
         return self._store(claimed, "SUCCEEDED" if end.outcome == "succeeded" else "DEAD", end.result, end.error)
 
     def _store(self, claimed: ClaimedJob, status: Literal["SUCCEEDED", "DEAD"], result: Any, error: Any) -> client.Job:
-        finished = self._eager.finished
-        finished[claimed.job_id] = done = client.Job(
+        kept = self._eager.finished
+        kept[claimed.job_id] = done = client.Job(
             **{name: getattr(claimed, name) for name in ("job_id", "queue", "attempt", "fire_at", "payload_raw", "labels", "job_key")},
             parent=claimed.parent,
             children=claimed.children,
@@ -116,8 +122,8 @@ class _EagerClient:
         )
         if claimed.parent in self._eager.children:
             self._eager.children[claimed.parent].append(done)
-        if len(finished) > _JOBS_KEPT_MAX:
-            del finished[next(iter(finished))]
+        if len(kept) > _JOBS_KEPT_MAX:
+            del kept[next(iter(kept))]
         return done
 
     async def _run(self, task: Task[Any], job: Job[Any]) -> Any:
