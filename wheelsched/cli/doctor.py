@@ -24,6 +24,7 @@ from wheelsched.cli.shared.errors import FAILURE, OK
 from wheelsched.cli.shared.options import json_option
 from wheelsched.cli.shared.output import Output
 from wheelsched.core import distributions
+from wheelsched.core.disk_support import describe_missing_rocksdict, has_rocksdict
 from wheelsched.core.platforms import IS_WINDOWS, REUSE_ADDRESS
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.cache_sizes import describe_caches, find_shortage, load_fitted_settings, sizes_in_effect
@@ -136,8 +137,10 @@ def _check_locations(settings: Settings) -> Finding:
     return Finding("storage", "bad", obstacle)
 
 
-def _check_python(_settings: Settings) -> Finding:
+def _check_python(settings: Settings) -> Finding:
     found = f"{platform.python_implementation()} {platform.python_version()}"
+    if settings.store.kind == "rocksdb" and not has_rocksdict():
+        return Finding("python", "bad", found, describe_missing_rocksdict())
     if sys.implementation.name != "cpython":
         return Finding("python", "warning", found, "tested with CPython only; install CPython 3.14")
     if is_python_unoptimised():

@@ -6,17 +6,21 @@ import json
 import logging
 import os
 import sys
+from importlib.util import find_spec
 from typing import Final, TextIO
 
-import orjson
 from structlog.typing import EventDict, Processor
 
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 
+_HAS_ORJSON: Final = find_spec("orjson") is not None  # The package does not install it on Python 3.15.
+if _HAS_ORJSON:
+    import orjson
+
 # On a machine with several node processes, this names the process in each of its log lines, and in those of its callback executors.
 PROCESS_VARIABLE: Final = "WHEELSCHED_LOG_PROCESS"
 # orjson would write every field of a dataclass, including a secret that its `repr` hides.
-_ONLY_PLAIN_VALUES: Final = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
+_ONLY_PLAIN_VALUES: Final = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME if _HAS_ORJSON else 0
 
 
 def setup_logs(*, level: str = "info", format: str = "text", stream: TextIO | None = None) -> None:
@@ -40,10 +44,11 @@ def write_json_line(event: EventDict) -> str:
 
     orjson writes the usual event. The standard library takes the rest, escaping characters and writing unknown types as their `repr`.
     """
-    try:
-        line = orjson.dumps(event, option=_ONLY_PLAIN_VALUES)
-        if line.isascii() and b"\x7f" not in line:
-            return line.decode()
-    except orjson.JSONEncodeError:
-        pass
+    if _HAS_ORJSON:
+        try:
+            line = orjson.dumps(event, option=_ONLY_PLAIN_VALUES)
+            if line.isascii() and b"\x7f" not in line:
+                return line.decode()
+        except orjson.JSONEncodeError:
+            pass
     return json.dumps(event, default=repr, separators=(",", ":"))

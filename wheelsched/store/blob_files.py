@@ -8,6 +8,8 @@ then be rewritten over and over. `BlobGarbageMonitor` therefore turns this garba
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rocksdict"]
+
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final

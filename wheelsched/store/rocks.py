@@ -17,6 +17,8 @@ This module works around four surprises in rocksdict 0.3.29, which `tests/unit/s
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rocksdict"]
+
 import asyncio
 import os
 import threading
@@ -32,6 +34,7 @@ import msgspec
 import rocksdict
 import structlog
 
+from wheelsched.core.disk_support import describe_missing_rocksdict, has_rocksdict
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, JOBS, RAFT_LOG, RAFT_META
 from wheelsched.store import CompactionResult, Rows, StoreStatistics, full_compaction, wal_check
@@ -96,6 +99,8 @@ class RocksStore(WriteBufferedStore):
         Raise `DataDirectoryUnusable` if the directory is in use, does not match `identity` or has an unknown format. Raise `StoreCorrupt`
         if data is damaged or missing, and `StoreError` for any other failure. An `identity` of None accepts any node's database.
         """
+        if not has_rocksdict():
+            raise StoreError(describe_missing_rocksdict())
         super().__init__()
         self._failure = DiskErrorHandler(fatal, Path(data_dir) / DB_NAME)
         self._faults = faults or NoFaultHooks()

@@ -7,6 +7,8 @@ to reject any other. Such a file is offered again after a pause, and now and the
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rocksdict"]
+
 import asyncio
 import os
 import shutil

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rocksdict"]
+
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import rocksdict

@@ -34,6 +34,7 @@ from wheelsched.core.data_dirs import (
     data_dir_of,
     read_console_url,
 )
+from wheelsched.core.disk_support import describe_missing_rocksdict, has_rocksdict
 from wheelsched.core.platforms import lock_nowait, sync_directory
 from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
@@ -64,6 +65,11 @@ def running_own_node(urls: Sequence[str], *, log_level: str | None = None, log_f
         raise UsageError(
             "a worker with a data directory runs a node, which wheelsched-sdk lacks; leave out --data-dir and WHEELSCHED_DATA_DIR, and "
             "run `wheelsched dev` separately, or use the full package in an environment with Python 3.14 (see docs/start/installing.md)"
+        )
+    if not has_rocksdict():
+        raise UsageError(
+            f"{describe_missing_rocksdict(['dev', '--data-dir', data_dir])}. That runs a separate node, so then give this worker and "
+            "its application no data directory"
         )
     _prepare(Path(data_dir))
     # The node's routine messages would bury the worker's.

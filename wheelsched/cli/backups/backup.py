@@ -21,7 +21,7 @@ from wheelsched.cli.backups.continuous_backups import (
     suggesting_without_blobs,
     verify_timelines,
 )
-from wheelsched.cli.shared.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.shared.errors import FAILURE, OK, USAGE, CommandFailed, require_rocksdict
 from wheelsched.cli.shared.node_client import NodeConnection, choose_url
 from wheelsched.cli.shared.options import CommandContext, Timestamp, json_option, url_options
 from wheelsched.cli.shared.output import Output, advancer, format_size
@@ -93,6 +93,7 @@ def _back_up_stopped(output: Output, data_dirs: Sequence[Path], path: str) -> in
     from wheelsched.services.backup.from_data_dirs import back_up_data_dirs
     from wheelsched.store.errors import StoreError
 
+    require_rocksdict()
     if "://" in path:
         raise CommandFailed(
             "--data-dir cannot write to a bucket; give a directory, and upload it afterwards", exit_code=USAGE, code="usage"
@@ -232,6 +233,7 @@ def restore(
       wheelsched restore s3://my-bucket/wheelsched/backups --at 2026-11-05T09:00:00Z -c conf/cluster.yaml --node n1
       wheelsched restore /var/backups/wheelsched/2026-11-05 --data-dir /data/jobs
     """
+    require_rocksdict()
     if at is not None and latest_per_group:
         raise click.UsageError("give either --at or --latest-per-group")
     if file is not None and data_dir is None:

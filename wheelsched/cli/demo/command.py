@@ -20,7 +20,7 @@ from wheelsched.cli.demo.cron import run_cron_demo
 from wheelsched.cli.demo.region import RegionDemo
 from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
-from wheelsched.cli.shared.errors import FAILURE, OK, CommandFailed, reject_on_windows
+from wheelsched.cli.shared.errors import FAILURE, OK, CommandFailed, reject_on_windows, require_rocksdict
 from wheelsched.cli.shared.executable import require_python_package
 from wheelsched.cli.shared.options import json_option
 from wheelsched.cli.shared.output import Output, console
@@ -66,6 +66,7 @@ def demo(
         raise click.UsageError("--cron cannot be combined with --cluster, --region, --celery or --watch")
     if is_cluster or is_region or is_cron:
         reject_on_windows("this demo")
+    require_rocksdict()
     if is_celery:
         require_python_package("demo --celery")
     if is_celery and find_spec("celery") is None:

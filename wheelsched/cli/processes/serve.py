@@ -30,7 +30,7 @@ from wheelsched import tracing
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.cli.processes.unset_clock import wait_until_set
-from wheelsched.cli.shared.errors import FAILURE, INTERRUPTED, OK, CommandFailed, reject_on_windows
+from wheelsched.cli.shared.errors import FAILURE, INTERRUPTED, OK, CommandFailed, reject_on_windows, require_rocksdict
 from wheelsched.cli.shared.options import json_option
 from wheelsched.cli.shared.output import Output
 from wheelsched.core.data_dirs import NODE_STOP_SIGNAL
@@ -114,6 +114,8 @@ def dev(
     overrides["cluster.processes"] = 1  # whatever the environment says for `serve`
     load = partial(load_fitted_settings, None, MemoryLimitReader().read().size_bytes, overrides=overrides)
     settings = load()
+    if settings.store.kind == "rocksdb":
+        require_rocksdict()
     if settings.cluster.nodes or settings.http.tls.cert_file or settings.backups.url:
         reject_on_windows("a node with cluster.nodes, http.tls or backups.url")
     return run_node(settings, load, output, is_dev=True)
@@ -145,6 +147,8 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
     overrides: dict[str, Value] = {} if node_id is None else {"node.id": node_id}
     load = partial(load_fitted_settings, file, MemoryLimitReader().read().size_bytes, overrides=overrides)
     settings = load()
+    if settings.store.kind == "rocksdb":
+        require_rocksdict()
     check_no_data_left_out(settings)
     if settings.cluster.processes == 1:
         return run_node(settings, load, output, without=without)

@@ -25,6 +25,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.shared.output import printable_lines
+from wheelsched.core.disk_support import describe_missing_rocksdict, has_rocksdict
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.platforms import IS_WINDOWS
 
@@ -55,6 +56,12 @@ def reject_on_windows(feature: str) -> None:
     """Raise `CommandFailed` on Windows, which is supported only for development."""
     if IS_WINDOWS:
         raise CommandFailed(f"{feature} does not run on Windows; use Linux, WSL or the container image", exit_code=USAGE, code="usage")
+
+
+def require_rocksdict() -> None:
+    """Raise `CommandFailed` if this Python cannot open a data directory."""
+    if not has_rocksdict():
+        raise CommandFailed(describe_missing_rocksdict(), exit_code=USAGE, code="usage")
 
 
 def exit_code_of(error: WheelschedError) -> int:

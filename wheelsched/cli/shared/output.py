@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import click
-import orjson
 from rich.cells import cell_len, set_cell_size
 
 from wheelsched.core import exact_json
@@ -27,6 +27,10 @@ from wheelsched.core.error_line import error_line
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
+
+_HAS_ORJSON: Final = find_spec("orjson") is not None  # The package does not install it on Python 3.15.
+if _HAS_ORJSON:
+    import orjson
 
 # The line width when the output is not a terminal.
 _WIDTH_PIPED: Final = 240
@@ -161,6 +165,8 @@ def indented_json(value: Any) -> str:
 
     `--json` does not use orjson, because orjson cannot write the spaces after `:` and `,` that scripts may match.
     """
+    if not _HAS_ORJSON:
+        return exact_json.write(value, indent=2)
     try:
         text = orjson.dumps(value, default=_exact_number, option=orjson.OPT_INDENT_2).decode()
     except orjson.JSONEncodeError:  # an integer beyond 64 bits, a lone surrogate or very deep nesting
