@@ -13,6 +13,7 @@ export interface ErrorDetails {
   jobId?: string | undefined;
   sameQueue?: boolean | undefined;
   sameTask?: boolean | undefined;
+  expired?: boolean | undefined;
   status?: number | undefined;
   code?: string | undefined;
   cause?: unknown;
@@ -43,6 +44,8 @@ export class WheelschedError extends Error {
   readonly sameQueue?: boolean | undefined;
   /** Whether that job has the request's name. */
   readonly sameTask?: boolean | undefined;
+  /** True if a create repeats an earlier one whose job's own retention has ended, for the code `job-finished`. */
+  readonly expired?: boolean | undefined;
 
   constructor(message: string, details: ErrorDetails = {}) {
     super(message, details.cause === undefined ? {} : { cause: details.cause });
@@ -57,5 +60,6 @@ export class WheelschedError extends Error {
     this.jobId = details.jobId;
     this.sameQueue = details.sameQueue;
     this.sameTask = details.sameTask;
+    this.expired = details.expired;
   }
 }

@@ -8,7 +8,7 @@ import pytest
 from tests.harness.checks import all_rows, check_rows
 from tests.harness.node import open_test_node
 from wheelsched.api.routes import ROUTES
-from wheelsched.core.errors import IdempotencyKeyReused, JobFinished, NotFound, WheelschedError
+from wheelsched.core.errors import IdempotencyKeyReused, JobFinished, NotFound, WheelschedError, from_problem
 from wheelsched.model import keys
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
@@ -35,7 +35,7 @@ async def single(client):
 async def batch(client):
     (result,) = json.loads(await client.request("POST", "/v1/jobs:batch", {"jobs": [{"queue": "q", **JOB}]}))["results"]
     if result["status"] == 409:
-        raise JobFinished(json.dumps(result))
+        raise from_problem(result["problem"])
     return await client.jobs.get(result["job"]["job_id"])
 
 
@@ -89,10 +89,20 @@ async def test_the_payload_is_gone_after_its_retention_and_the_key_makes_no_seco
         await node.advance(s=wait_s)
         with pytest.raises(JobFinished) as rejected:
             await create(node.client)
-        assert MARKER not in str(rejected.value) and not await node.client.claim("q")
+        assert rejected.value.expired and MARKER not in str(rejected.value) and not await node.client.claim("q")
     await node.advance(s=2 * MINUTE_S)
     await create(node.client)
     assert len(await node.client.claim("q")) == 1
+
+
+@pytest.mark.parametrize("create", [single, batch, with_job_key, kept, flow, manual_run])
+async def test_a_discarded_job_is_not_reported_as_expired(node, create):
+    job = await create(node.client)
+    await finish(node)
+    await node.client.jobs.discard(job.job_id, finished=True)
+    with pytest.raises(JobFinished) as rejected:
+        await create(node.client)
+    assert not rejected.value.expired
 
 
 @pytest.mark.parametrize("options", [{}, {"job_key": "ada", "on_conflict": "replace"}, {"tasks": {"q": {}}}])

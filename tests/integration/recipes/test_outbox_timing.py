@@ -49,3 +49,13 @@ def test_a_relayed_job_expires_on_time_and_a_repeat_of_its_row_counts_as_deliver
         node.work_off(store["app"])
         node.advance(s=7_200)
         assert (node.jobs(), store["outbox"].rejected()) == ([], [])
+
+
+def test_a_row_whose_key_belongs_to_a_discarded_job_is_rejected(node, store):
+    add(store, 7, idempotency_key="7")
+    Relay(store["outbox"], node.client).flush()
+    (ended,) = node.work_off(store["app"])
+    node.client.jobs.discard(ended.job.job_id, finished=True)
+    add(store, 7, idempotency_key="7")
+    assert Relay(store["outbox"], node.client).flush() == 0
+    assert ["discarded" in row.error for row in store["outbox"].rejected()] == [True]

@@ -106,6 +106,7 @@ class BulkCopy:
                     done="jobs copied",
                     resume_hint="repeat the command to continue; it creates no duplicates",
                     on_refused=lambda job_id, problem: plan.note_failure(job_id, f"its copy was rejected: {problem.get('detail')}"),
+                    on_expired=plan.keep_original,
                     is_done=lambda _, result: result.status == 201,
                     total=count,
                 )

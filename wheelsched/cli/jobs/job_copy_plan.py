@@ -101,6 +101,10 @@ class CopyPlan:
     def note_failure(self, job_id: str, detail: str) -> None:
         self._database.execute("INSERT INTO failures VALUES (?, ?)", (job_id, detail))
 
+    def keep_original(self, job_id: str) -> None:
+        """Leave a job out of `dead_originals`, because its copy has expired and may never have run."""
+        self._database.execute("UPDATE jobs SET is_dead_here = 0 WHERE job_id = ?", (job_id,))
+
     def not_copied(self) -> Iterator[tuple[str, str]]:
         """Yield the id and reason of each job that cannot be copied, and then of each whose copy failed."""
         return self._database.execute("SELECT job_id, detail || remark FROM jobs WHERE action = 'refused' UNION ALL SELECT * FROM failures")

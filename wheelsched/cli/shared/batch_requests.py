@@ -135,7 +135,7 @@ class BatchSendResult(Generic[P]):
     """The result of sending items in batches.
 
     `refused` has (item, problem) pairs. `stopped` is the error that kept the rest from being sent, which the caller should raise.
-    `existing` counts the jobs that had been created before, by their status.
+    `existing` counts the jobs that had been created before, by their status or as `expired`.
     """
 
     done: int = 0
@@ -155,6 +155,7 @@ def send(
     resume_hint: str,
     on_done: Callable[[P, BatchItemResult], None] = lambda _place, _result: None,
     on_refused: Callable[[P, Mapping[str, Any]], None] | None = None,
+    on_expired: Callable[[P], None] = lambda _place: None,
     is_done: Callable[[P, BatchItemResult], bool] = lambda _place, _result: True,
     total: int | None = None,
 ) -> BatchSendResult[P]:
@@ -164,6 +165,7 @@ def send(
     `items` are (label, JSON) pairs. The label, such as a line number, identifies the item in the result.
     `doing` is the text of the progress bar, and `total` its length. `on_done` is called for each item that is done.
     `on_refused`, if given, gets each rejected item, and the result then does not list them.
+    `on_expired` gets each item whose job was created before and has expired since. It counts as `existing`.
     `is_done` says whether an accepted item had an effect. If not, it counts as `existing`.
     If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
@@ -173,7 +175,10 @@ def send(
         try:
             for batch in _batches(items):
                 for place, result in _settled(session.remote, path, member, batch):
-                    if result.status >= 300 and on_refused is not None:
+                    if result.status >= 300 and result.problem.get("expired"):
+                        sent.existing["expired"] += 1
+                        on_expired(place)
+                    elif result.status >= 300 and on_refused is not None:
                         on_refused(place, result.problem)
                     elif result.status >= 300:
                         sent.refused.append((place, result.problem))

@@ -39,6 +39,7 @@ class Problem(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False
     job_id: str | UnsetType = UNSET
     same_queue: bool | UnsetType = UNSET
     same_task: bool | UnsetType = UNSET
+    expired: bool | UnsetType = UNSET
     request_id: str
 
 

@@ -79,7 +79,10 @@ export class JobStartedError extends WheelschedError {
   override readonly status = 409;
 }
 
-/** The job's status does not allow this operation, usually because it has finished. */
+/**
+ * The job's status does not allow this operation, usually because it has finished. Attributes: expired: True if a create repeats an
+ * earlier one, whose job has finished and was deleted when its own retention ended.
+ */
 export class JobFinishedError extends WheelschedError {
   override readonly name = "JobFinishedError";
   override readonly code = "job-finished";

@@ -1640,6 +1640,7 @@ export interface Problem {
   jobId?: string;
   sameQueue?: boolean;
   sameTask?: boolean;
+  expired?: boolean;
   requestId: string;
 }
 
