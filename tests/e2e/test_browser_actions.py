@@ -596,6 +596,17 @@ async def test_a_copy_leaves_to_its_function_and_its_queue_what_the_original_did
     assert (await client.claim("mail", wait_s=30))[0].defaulted == ("retry", "timeout_s")
 
 
+async def test_a_copy_keeps_the_start_deadline_of_a_job_that_never_started(page, tenant):
+    client, open_at = tenant
+    job = await client.jobs.create("mail", start_deadline_s=600)
+    await client.jobs.cancel(job.job_id)
+    user = await open_at(f"jobs/{job.job_id}")
+    await user.press("Enqueue a copy…")
+    await user.press("Enqueue")
+    await user.sees("Enqueued the copy.")
+    assert [each["start_deadline_s"] for each in (await read(client, "jobs?queue=mail"))["jobs"]] == [600, 600]
+
+
 async def test_a_backfill_repeats_deleted_runs_only_if_asked(page, tenant):
     client, open_at = tenant
     await client.schedules.put("daily", "reports", cron="0 3 * * *")

@@ -64,6 +64,50 @@ async def test_a_copy_leaves_to_its_function_and_its_queue_what_the_original_did
     assert copy.max_attempts == (6 if "retry" in given else 2)
 
 
+@pytest.mark.parametrize("selection", [(), ("--yes",)], ids=["single", "bulk"])
+async def test_a_copy_keeps_a_callbacks_body_and_timeout(node, command, selection):
+    target = {"type": "http", "url": "http://127.0.0.1:1/", "body": "text"}
+    job = await node.client.jobs.create("q", target=target, timeout_s=7, delay_s=60)
+    await node.client.jobs.cancel(job.job_id)
+    await node.client.queues.pause("q")
+    assert (await command("jobs", "copy", job.job_id, *selection, *["--no-keep-time"] * len(selection)))[0] == 0
+    (copy,) = (await node.client.jobs.list(queue="q", status="QUEUED")).items
+    assert (copy.target, copy.timeout_s) == (job.target, 7)
+
+
+async def expire_the_next_job(node):
+    await node.client.complete((await node.client.claim("q"))[0].lease_token)
+    await node.advance(s=3_600)
+
+
+async def test_a_repeated_bulk_copy_counts_an_expired_copy_and_keeps_its_dead_original(node, command):
+    job = await node.client.jobs.create("q", retention_s=0)
+    await node.client.complete((await node.client.claim("q"))[0].lease_token, "fatal_failure")
+    copy = ("jobs", "copy", job.job_id, "--yes")
+    assert (await command(*copy, "--no-discard"))[0] == 0
+    await expire_the_next_job(node)
+    code, output = await command(*copy, "--discard")
+    assert code == 0 and "0 jobs copied, 0 not copied, 1 already existed (1 expired)" in output
+    assert (await node.client.jobs.get(job.job_id)).status == "DEAD"  # Nothing shows whether the copy succeeded.
+
+
+async def test_a_repeated_file_of_jobs_counts_an_expired_job(node, command, tmp_path):
+    (file := tmp_path / "jobs.jsonl").write_text('{"queue": "q", "retention_s": 0}')
+    create = ("jobs", "create", "--from", file, "--key", "import")
+    assert (await command(*create))[0] == 0
+    await expire_the_next_job(node)
+    code, output = await command(*create)
+    assert code == 0 and "0 jobs created, 0 rejected, 1 already existed (1 expired)" in output
+
+
+async def test_discarding_a_job_that_is_not_dead_names_the_option(node, command):
+    job = await node.client.jobs.create("q")
+    await node.client.jobs.cancel(job.job_id)
+    code, output = await command("jobs", "discard", job.job_id)
+    assert code == 4 and "without --finished" in output
+    assert (await command("jobs", "discard", job.job_id, "--finished"))[0] == 0
+
+
 async def test_why_shows_the_cause_of_a_dead_or_cancelled_job(node, command):
     jobs = node.client.jobs
     replaced, _ = [await jobs.create("q", job_key="k", on_conflict="replace") for _ in range(2)]

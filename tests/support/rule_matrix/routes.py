@@ -224,7 +224,10 @@ async def backfill(cell, jobs):
 
 @route("POST /v1/schedules:batch", "POST /v1/jobs/{job_id}:run")
 async def crontab_line(cell, jobs):
-    """Store a line, change its schedule by hand, and store the line again as a restart does. Then make its next run due."""
+    """Store a line, change its schedule by hand, and store the line again as a restart does. Then make its next run due.
+
+    The payload is an option, because the command's other first words are part of the schedule's name, which is never private.
+    """
     for job in jobs:
         name = cell.new_name()
         file = CrontabFile(path=cell.site.folder / name, queue=cell.queue, zone="UTC", prefix=name + ".")

@@ -126,7 +126,7 @@ TABLE = {
         (f"{CONFLICTS} {REPEATS}", NoMeaning("These are decided when the job is created.")),
         ("delay", NoMeaning("The request ends the delay.")),
     ),
-    "copy": cells(*_COPY, ("start_deadline", NoMeaning("A single copy is new work that is due now, and has no deadline."))),
+    "copy": cells(*_COPY),
     "bulk_copy": cells(*_COPY),
     "redrive": cells(*_REDRIVE),
     "dead_letter_redrive": cells(*_REDRIVE),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import IO, Any, Final, get_args
@@ -24,7 +24,7 @@ from wheelsched.cli.shared.options import DURATION, KEY, TIME, CommandContext, g
 from wheelsched.cli.shared.output import print_notice, short, short_error
 from wheelsched.client import JobFailed
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import Forbidden, NotFound
+from wheelsched.core.errors import Forbidden, JobFinished, NotFound
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, ParentWhenName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
@@ -312,8 +312,18 @@ def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], o
         return change_many(session, verb, job_ids, **_with_full_parent(session, options))
     if len(job_ids) > 1:
         job_ids = tuple(session.remote.in_key_order(verb, job_ids))
-    act = partial(getattr(session.client.jobs, verb), **({"finished": True} if options.get("finished") else conditions))
+    act: Callable[[str], object] = partial(getattr(session.client.jobs, verb), **conditions)
+    if verb == "discard":
+        act = partial(_discard_one, session, finished=options["finished"])
     return each(session, job_ids, act, describe=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
+
+
+def _discard_one(session: CommandContext, job_id: str, *, finished: bool) -> None:
+    """Discard a job. If the node asks for the request's field `finished`, name this command's option instead."""
+    try:
+        session.client.jobs.discard(job_id, finished=finished)
+    except JobFinished as error:
+        raise JobFinished(error.detail.replace('"finished": true', "--finished")) from error
 
 
 @jobs.command()

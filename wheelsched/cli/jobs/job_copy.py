@@ -12,28 +12,22 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.jobs.bulk import filter_of, filter_options
+from wheelsched.cli.jobs.job_copy_rules import DEFAULT_KEY, CopyRules, OriginalJob
 from wheelsched.cli.jobs.short_ids import full_id
 from wheelsched.cli.shared.batch_requests import once
 from wheelsched.cli.shared.blob_transfer import download_payload, upload_again
 from wheelsched.cli.shared.errors import OK, CommandFailed
 from wheelsched.cli.shared.options import JSON, KEY, TIME, CommandContext, remote_options
 from wheelsched.cli.shared.output import print_notice
-from wheelsched.client import Job
 from wheelsched.core import exact_json
 from wheelsched.core.celery_jobs import without_envelope
 from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.schemas.enums import FINAL
-from wheelsched.core.target_secrets import MASKED_TARGET, has_mask
 
-# The fields that mark a job which cannot stand alone, and what to do instead.
-_NOT_COPIED: Final = {
-    "tasks": "a flow; rerun its tasks with `jobs clear`",
-    "flow_run": "a flow's task; rerun it with `jobs clear`",
-    "children": "a parent, and a copy would have no children; use `jobs redrive` if it is DEAD",
-    "schedule": "a schedule's run; use `schedules run`",
-}
+# A single copy is due now, so it has no window. Its queue and payload are passed separately.
+_NOT_OPTIONS: Final = ("timing", "queue", "payload")
 _DROPPED_SHOWN_MAX: Final = 10
 _BULK_KEY_LENGTH_MAX: Final = 200
 
@@ -69,7 +63,8 @@ def copy(
 ) -> int:
     """Enqueue copies of one job or many.
 
-    With one id, the copy is due now, and keeps the queue, target, labels, job key, priority, retry policy and timeout.
+    With one id, the copy is due now, and keeps the queue, target, labels, job key, priority, retry policy, timeout and retention,
+    and the start deadline of a job that never started.
     --payload replaces the whole payload. So save the one that `jobs get --json` shows in a file, correct it there, and keep the original
     until the copy has succeeded. If the copy would lack any fields, the command names them.
 
@@ -110,7 +105,6 @@ def _copy_many(
 ) -> int:
     # Imported here, because every other `jobs` command starts faster without SQLite.
     from wheelsched.cli.jobs.job_copy_bulk import BulkCopy, CopySelection
-    from wheelsched.cli.jobs.job_copy_rules import DEFAULT_KEY, CopyRules
 
     access: Any = {name: file for name in ("token_file", "ca_file", "cert_file") if (file := options.pop(f"source_{name}"))}
     start, end = (None if (at := options.pop(name)) is None else parse_instant(at) for name in ("finished_from", "finished_to"))
@@ -136,11 +130,10 @@ def _copy_many(
 
 def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, discard: bool | None, key: str | None) -> None:
     job_id, jobs = full_id(session, job_id), session.client.jobs
-    shown = session.remote.call_json(jobs.get, job_id, fetch_blob=False)
-    _check_original(shown, discard)
-    original = jobs.get(job_id, fetch_blob=False)
-    options = {name: value for name, value in _options_of(original).items() if name not in shown.get("defaulted", ())}
-    stored = download_payload(session.remote, job_id) if original.payload_ref else bytes(original.payload_raw)
+    original = OriginalJob(session.remote.call_raw(jobs.get, job_id, fetch_blob=False))
+    _check_original(original, discard)
+    options = {name: original[name] for name in original.kept_fields() if name not in _NOT_OPTIONS}
+    stored = download_payload(session.remote, job_id) if "payload_ref" in original else bytes(original.raw["payload"])
     if (call := without_envelope(stored)) is not None:
         if payload is None and "args" not in exact_json.read(call):
             raise CommandFailed(f"the arguments of {job_id} are not plain JSON; give them with --payload", code="not-copyable")
@@ -149,17 +142,17 @@ def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, disca
         options["job_key"] = None
         options["labels"].pop("retry", None)
         print_notice("The copy gets its own Celery task id, and continues no chain, group or chord.")
-    if payload is None and original.payload_ref:
-        options["payload_ref"] = original.payload_ref
+    if payload is None and "payload_ref" in original:
+        options["payload_ref"] = original["payload_ref"]
     elif (payload or stored) != b"null":
         options["payload"] = payload or stored
     # A script may run in a terminal too. It never gets a prompt if it says what to do with a dead original.
-    asks = discard is None and original.status == "DEAD" and sys.stdin.isatty() and sys.stdout.isatty()
+    asks = discard is None and original["status"] == "DEAD" and sys.stdin.isatty() and sys.stdout.isatty()
     if payload is not None and (dropped := _describe_dropped(call or stored, payload)):
         print_notice(f"warning: --payload replaces the whole payload, so the copy lacks {dropped}")
         if asks:
             click.confirm("enqueue it anyway?", abort=True, err=True)
-    create = partial(once, session, jobs.create, original.queue, key=key)
+    create = partial(once, session, jobs.create, original["queue"], key=key)
     try:
         job = create(**options)
     except InvalidRequest:
@@ -207,32 +200,11 @@ def _members(value: object) -> dict[str, object]:
     return {}
 
 
-def _check_original(job: dict[str, Any], discard: bool | None) -> None:
-    reasons = [reason for field, reason in _NOT_COPIED.items() if field in job]
-    if "finished_at" not in job:
-        reasons.append(f"still {job['status']}; cancel it first, or change it with `jobs set`")
-    if not job.keys() & {"payload", "payload_ref"}:
-        reasons.append("in a private queue; use a token with the operate scope")
-    if has_mask(job["target"]):
-        reasons.append(MASKED_TARGET)
-    if discard and job["status"] != "DEAD":
-        reasons.append(f"{job['status']}, and --discard deletes only a DEAD job")
-    if reasons:
-        raise CommandFailed(f"cannot copy {job['job_id']}: it is {reasons[0]}", code="not-copyable")
-
-
-def _options_of(job: Job) -> dict[str, Any]:
-    retry = dict(job.retry)
-    if "for_s" in retry:
-        del retry["max_attempts"]
-    target = {name: value for name, value in job.target.items() if name != "timeout_s"}
-    return {
-        "target": target,
-        "labels": dict(job.labels),
-        "job_key": job.job_key,
-        "priority": job.priority,
-        "retry": retry,
-        "timeout_s": job.timeout_s,
-        "retention_s": job.retention_s,
-        "dead_retention_s": job.dead_retention_s,
-    }
+def _check_original(job: OriginalJob, discard: bool | None) -> None:
+    reason = job.obstacle()
+    if not reason and "finished_at" not in job:
+        reason = f"still {job['status']}; cancel it first, or change it with `jobs set`"
+    if not reason and discard and job["status"] != "DEAD":
+        reason = f"{job['status']}, and --discard deletes only a DEAD job"
+    if reason:
+        raise CommandFailed(f"cannot copy {job['job_id']}: it is {reason}", code="not-copyable")

@@ -1,4 +1,4 @@
-"""Decides which jobs a bulk copy can reproduce, and builds the request for each copy."""
+"""Decides which jobs can be copied and what a copy keeps, and builds the requests of a bulk copy."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ from wheelsched.core.target_secrets import MASKED_TARGET, has_mask
 DEFAULT_KEY: Final = "copy"
 # A job in one of these statuses has done its work, or may be doing it. It is copied only if `--status` names that status.
 _WORKED: Final = ("SUCCEEDED", "RUNNING", "CANCEL_REQUESTED")
-# The fields that mark a job which a new one cannot replace, and the reason.
-_NOT_REPRODUCIBLE: Final = {
-    "tasks": "a flow; create it again, or rerun it with `jobs clear`",
-    "flow_run": "a flow's task; it runs only with its flow",
-    "children": "a parent, and a copy would have no children",
-    "parent": "a child, and its parent would not wait for a copy",
+# The fields that mark a job which cannot stand alone, and what to do instead.
+_NOT_COPIED: Final = {
+    "tasks": "a flow; create it again, or rerun its tasks with `jobs clear`",
+    "flow_run": "a flow's task; rerun it with `jobs clear`",
+    "children": "a parent, and a copy would have no children; use `jobs redrive` if it is DEAD",
     "schedule": "a schedule's run; use `schedules run`",
+}
+# A bulk copy stands in for its original, so it leaves these jobs out too.
+_NOT_REPRODUCIBLE: Final = {
+    "parent": "a child, and its parent would not wait for a copy",
     "checkpoint": "partly done, and a copy would repeat the work before its checkpoint",
 }
 _KEPT: Final = (
@@ -61,6 +64,20 @@ class OriginalJob:
         error = self["last_error"]
         return self["status"] == "CANCELLED" and isinstance(error, dict) and error.get("type") == "replaced"
 
+    def obstacle(self) -> str | None:
+        """Return why no copy of this job can be made, in words that follow "it is", or None if one can."""
+        if reason := next((reason for field, reason in _NOT_COPIED.items() if field in self), None):
+            return reason
+        if "payload" not in self and "payload_ref" not in self:
+            return "in a private queue; use a token with the operate scope"
+        return MASKED_TARGET if has_mask(self["target"]) else None
+
+    def kept_fields(self) -> list[str]:
+        """Return the names of the fields that a copy gets from this job."""
+        defaulted = self["defaulted"] or ()  # The copy's function or queue decides these, as for the original.
+        deadline = () if "started_at" in self else ("start_deadline_s",)  # A job that has started has met its deadline.
+        return [name for name in (*_KEPT, *deadline) if name in self and name not in defaulted]
+
     def due_at(self, *, is_ordered: bool = False) -> str:
         """Return the `run_at` that makes a copy due when this job is or was. A flexible job's `fire_at` is a point inside its window.
 
@@ -86,21 +103,14 @@ class CopyRules:
             return f"still {status}, so it would run twice"
         if status in _WORKED and status not in self.statuses:
             return f"{status}; add --status {status} to run it again"
-        if reason := next((reason for field, reason in _NOT_REPRODUCIBLE.items() if field in job), None):
-            return reason
-        if "payload" not in job and "payload_ref" not in job:
-            return "in a private queue; use a token with the operate scope"
-        return MASKED_TARGET if has_mask(job["target"]) else None
+        return job.obstacle() or next((reason for field, reason in _NOT_REPRODUCIBLE.items() if field in job), None)
 
     def request(self, job: OriginalJob, due_at: str) -> bytes:
         """Return the batch item that creates a job's copy. It lacks the `payload_ref`, because a blob must be uploaded again."""
-        defaulted = job["defaulted"] or ()  # The copy's function or queue decides these, as for the original.
-        item: dict[str, object] = {name: job.raw[name] for name in _KEPT if name in job and name not in defaulted}
+        item: dict[str, object] = {name: job.raw[name] for name in job.kept_fields()}
         if self.keep_time:
             item["run_at"] = due_at
-        if "start_deadline_s" in job and "started_at" not in job:  # a job that has started has met its deadline
-            item["start_deadline_s"] = job.raw["start_deadline_s"]
-            if self.keep_time:
+            if "start_deadline_s" in item:
                 # Without this, a deadline that has passed would start again.
                 item["requested_at"] = min(job["created_at"], job["fire_at"], key=parse_instant)
         return msgspec.json.encode(item | {"idempotency_key": _idempotency_key(self.key, job)})

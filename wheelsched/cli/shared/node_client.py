@@ -189,6 +189,11 @@ class NodeConnection:
         self.call_sdk(call, *args, **kwargs)
         return self._read(self._transport.answer)
 
+    def call_raw(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> bytes:
+        """Call a method of `client` and return the bytes of its response."""
+        self.call_sdk(call, *args, **kwargs)
+        return self._transport.answer
+
     def call_sdk(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a method of `client` and return its result. An argument that the SDK rejects becomes a usage error."""
         try:

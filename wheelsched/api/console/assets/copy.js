@@ -25,6 +25,9 @@ function refusalOf(job) {
 const hasMask = ({ url = "", headers = {} }) =>
   url.includes("…hidden…") || url.endsWith("?hidden") || Object.values(headers).includes("hidden");
 
+// A job that has started has met its deadline.
+const unmetDeadline = (job) => (job.started_at ? undefined : job.start_deadline_s);
+
 const COPY = defineAction("copy-job", {
   needs: "produce",
   title: "Enqueue a copy",
@@ -49,6 +52,7 @@ const COPY = defineAction("copy-job", {
     ${fields("job_key")}
     <p class="muted">
       The copy keeps the target, labels, retry policy, timeout and retention.
+      ${unmetDeadline(job) !== undefined && " It keeps the start deadline too, which counts from when it is due."}
       ${isCelery && " It gets its own Celery task id, and continues no chain, group or chord."}
       ${job.parent && " It is not a child of the original's parent."}
     </p>
@@ -64,6 +68,7 @@ const COPY = defineAction("copy-job", {
       target: { ...job.target, timeout_s: undefined },
       ...(!changed("delays_s") && { retry }),
       timeout_s: isGiven("timeout_s") ? job.timeout_s : undefined,
+      start_deadline_s: unmetDeadline(job),
     });
     return { text: values.discard ? await discardOriginal(send, job) : "Enqueued the copy.", next: `jobs/${job_id}` };
   },
