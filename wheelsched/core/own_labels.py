@@ -19,3 +19,9 @@ def with_payload_details(labels: Mapping[str, str], details: str) -> dict[str, s
     """Return `labels` with the `details` of a new payload in place of the old one's. An empty text stands for none."""
     others = {name: value for name, value in labels.items() if name != DETAILS_LABEL}
     return {**others, DETAILS_LABEL: details} if details else others
+
+
+def labels_after_change(current: Mapping[str, str], labels: Mapping[str, str] | None, details: str | None) -> dict[str, str]:
+    """Return all the labels of a job or a template that gets new `labels`, a payload with new `details`, or both. None changes nothing."""
+    merged = dict(current) if labels is None else with_own_labels(labels, current)
+    return merged if details is None or DETAILS_LABEL in (labels or ()) else with_payload_details(merged, details)

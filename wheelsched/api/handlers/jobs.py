@@ -22,7 +22,7 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.json_lone_surrogates import decode_with_halves
-from wheelsched.core.own_labels import DETAILS_LABEL, with_own_labels, with_payload_details
+from wheelsched.core.own_labels import labels_after_change
 from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given
@@ -208,9 +208,7 @@ async def patch(node: Node, request: Request) -> Response:
 
 def _with_merged_labels(model: job_schemas.JobPatch, current: dict[str, str]) -> job_schemas.JobPatch:
     """Return a change with all the labels that the job is to have, given its `current` ones."""
-    labels = current if isinstance(model.labels, UnsetType) else with_own_labels(model.labels, current)
-    if not isinstance(model.payload_details, UnsetType) and DETAILS_LABEL not in given(model.labels, {}):
-        labels = with_payload_details(labels, model.payload_details)
+    labels = labels_after_change(current, given(model.labels, None), given(model.payload_details, None))
     return model if isinstance(model.labels, UnsetType) and labels == current else replace(model, labels=labels)
 
 
