@@ -45,6 +45,11 @@ def files() -> GeneratedFiles:
             "A [batch handler](../guides/batches.md)",
             f"{limits.HANDLER_BATCH_JOBS_MAX:,} jobs, and a wait of {limits.HANDLER_BATCH_WAIT_S_MAX} seconds",
         ],
+        [
+            "A job's [waits and signals](../guides/steps.md#sleep-or-wait-for-a-signal)",
+            f"{limits.WAITS_MAX:,} names of {limits.WAIT_NAME_LENGTH_MAX} characters, and {limits.BACKOFF_S_MAX / _DAY_S:g} days each. "
+            "All values together must fit the payload limit.",
+        ],
         ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
         ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
         [

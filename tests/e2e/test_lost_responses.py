@@ -166,6 +166,8 @@ CASES = {
                              "c.jobs.update(id, {priority: 'bulk'}, {ifVersion: 1})", "jobs set {id} --priority bulk --if-version 1"),
     "run, and the attempt fails": Case("jobs_run", waiting, *RUN, fails),
     "run, and the job succeeds": Case("jobs_run", waiting, *RUN, succeeds),
+    "signal, and the job succeeds": Case("jobs_signal", lambda c, name: c.jobs.create(name).job_id,
+                                         lambda c, name, id: c.jobs.signal(id, "paid"), meanwhile=succeeds),
     "redrive": Case("jobs_redrive", dead, *REDRIVE),
     "redrive, and the job dies again": Case("jobs_redrive", dead, *REDRIVE, dies),
     "redrive a flow": Case("jobs_redrive", dead_flow, *REDRIVE, dies),

@@ -189,6 +189,10 @@ class Writer:
             self._fail_after_the_successor()
             self._replace_beside_other_tasks()
             self._expire_before_the_key()
+            self._wait_for_signals()
+            self._earn_attempts()
+            self._run_while_running()
+            self._snooze_in_a_period()
 
     def _pass_on_payload_details(self) -> None:
         """Run a schedule's flow with the template's payload, and with others that have details or none. Its task inherits each."""
@@ -853,6 +857,42 @@ class Writer:
         self.enter(DATA, c.ReleaseLease(*self._start(job_id), is_suspect=True))
         for outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT):
             self.enter(DATA, c.ExpireAttempt(*self._start(job_id), outcome, 0))
+
+    def _wait_for_signals(self) -> None:
+        """Send signals early, in time, twice and late, and let a wait time out."""
+        lease = self._start()
+        job_id = lease[0]
+        self.enter(DATA, c.SignalJob(job_id, "a", "early", b"1", 100), c.BeginWait(*lease, "early", MINUTE_MS))
+        self.enter(DATA, c.BeginWait(*lease, "paid", DAY_MS), c.ReleaseLease(*lease, delay_ms=1))
+        self.enter(DATA, *(c.SignalJob(job_id, "a", "paid", value, 100) for value in (b"2" * 100, b"2", b"3")))
+        lease = self._start(job_id)
+        self.enter(DATA, c.BeginWait(*lease, "nap", 1_000), c.ReleaseLease(*lease, delay_ms=1))
+        self._now_ms += 1_000
+        self.enter(DATA, c.BeginWait(*self._start(job_id), "nap", 1_000), c.SignalJob(job_id, "a", "nap", b"4", 100))
+
+    def _earn_attempts(self) -> None:
+        """Save a step in the second attempt, use up the rest with counted snoozes, and redrive the job."""
+        job_id = keyed_job_id("a", "earner")
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(max_attempts=3)), b"1"))
+        for number in range(4):
+            lease = self._start(job_id)
+            self.enter(DATA, c.SaveCheckpoint(*lease, b"1", has_new_step=number == 1))
+            self.enter(DATA, c.Complete(*lease, Outcome.RETRYABLE_FAILURE, 0, b'{"type":"Snooze"}', retry_after_ms=0))
+        self.enter(DATA, c.Redrive(job_id, "a"))
+
+    def _run_while_running(self) -> None:
+        lease = self._start()
+        self.enter(DATA, c.RunNow(lease[0], "a", dedup_id=5), c.ReleaseLease(*lease, delay_ms=DAY_MS))
+
+    def _snooze_in_a_period(self) -> None:
+        """Snooze a job for longer than its retry period, then release it once and let it fail twice."""
+        job_id, spec = keyed_job_id("a", "patient"), encode_spec(JobSpec(max_attempts=1_000_000, retry_for_ms=1_000))
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, spec, b"1"))
+        self.enter(DATA, c.ReleaseLease(*self._start(job_id), delay_ms=5_000))
+        self._now_ms += 5_000
+        self.enter(DATA, c.ReleaseLease(*self._start(job_id)))
+        for _ in range(2):
+            self._run(job_id, Outcome.RETRYABLE_FAILURE, 0)
 
     def _snooze_often(self) -> None:
         """Snooze one job until its oldest history rows are dropped."""

@@ -54,6 +54,8 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "Completion": {"outcome": "succeeded", "result": {"sent": True}},
     "DefaultsRequest": {"retry": {"max_attempts": 1}, "timeout_s": 10_800},
     "CheckpointRequest": {"state": {"last_row": 5000}},
+    "WaitRequest": {"name": "approval", "timeout_s": 86_400},
+    "SignalRequest": {"name": "approval", "value": {"by": "ada"}},
     "AcknowledgementBatch": {"acknowledgements": [{"token": _TOKEN}]},
     "BroadcastBatch": {"messages": [{"channel": "cache", "payload": {"evict": "prices"}}]},
     "HeartbeatBatch": {"heartbeats": [{"token": _TOKEN}]},

@@ -36,7 +36,7 @@ _HOST_CACHE_MAX: Final = 1_000
 # The headers that a page from an allowed origin may send and read, in addition to the CORS defaults.
 _SENT: Final = (
     b"Authorization, Content-Type, Idempotency-Key, If-Match, traceparent, Wheelsched-Admit, Wheelsched-Checkpoint-Number, "
-    b"Wheelsched-Lease, Wheelsched-Tenant, X-Request-Id"
+    b"Wheelsched-Lease, Wheelsched-New-Step, Wheelsched-Tenant, X-Request-Id"
 )
 _READ: Final = b"ETag, Idempotent-Replayed, Location, Retry-After, Wheelsched-Place, X-Request-Id"
 _PREFLIGHT_KEPT_S: Final = 600

@@ -19,7 +19,7 @@ from wheelsched.services.jobs.linked_jobs import JobChange
 
 # Any other change to a job is checked like a cancellation, which reaches furthest.
 _JOB_CHANGES: Final[dict[object, JobChange]] = {
-    **dict.fromkeys((jobs.patch, jobs.run, jobs.close), JobChange.EDIT),
+    **dict.fromkeys((jobs.patch, jobs.run, jobs.close, attempts.signal), JobChange.EDIT),
     **dict.fromkeys((jobs.redrive, jobs.clear), JobChange.RERUN),
     jobs.discard: JobChange.DISCARD,
 }

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine, NewJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.values import to_plain
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
@@ -90,6 +91,7 @@ async def perform(
     parent: str | None = None,
     children: Children | None = None,
     checkpoint: Any = None,
+    signals: Mapping[str, Any] | None = None,
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
@@ -102,6 +104,7 @@ async def perform(
         payload: The job's payload.
         blob: A payload as bytes that need not be JSON, instead of `payload`.
         checkpoint: What an earlier attempt has saved.
+        signals: The value of each signal that the job has received, by name. Any other wait or sleep times out at once.
         max_attempts: The default is the task's.
         timeout_s: The attempt's time limit, in real time.
     """
@@ -139,7 +142,9 @@ async def perform(
         checkpoint_raw=msgspec.Raw(encode_json(checkpoint)),
         redelivered=attempt > 1,
     )
-    return await run_attempt(task._for_job(claimed) if isinstance(task, Router) else task, claimed, cancel_requested=cancel_requested)
+    link = LocalLink("always", {name: encode_json(to_plain(value)) for name, value in (signals or {}).items()})
+    task = task._for_job(claimed) if isinstance(task, Router) else task
+    return await run_attempt(task, claimed, cancel_requested=cancel_requested, link=link)
 
 
 async def perform_batch(handler: Task[Any], payloads: Iterable[Any]) -> list[Ended]:

@@ -38,7 +38,8 @@ def name_of(route):
 def request_to(route, token, item_count=1):
     """Return (method, path, body) of a valid request to an urgent route."""
     action = route.path.rpartition(":")[2]
-    body = {"complete": {"outcome": "succeeded"}, "checkpoint": {"state": 1}, "abandon": {"claim_id": "0" * 16}}.get(action, {})
+    bodies = {"complete": {"outcome": "succeeded"}, "checkpoint": {"state": 1}, "abandon": {"claim_id": "0" * 16}}
+    body = (bodies | {"wait": {"name": "paid", "timeout_s": 60}}).get(action, {})
     if route.item:
         body = {
             {"complete": "completions", "heartbeat": "heartbeats", "acknowledge": "acknowledgements"}[action]: [{"token": token, **body}]

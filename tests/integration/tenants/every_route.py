@@ -56,6 +56,8 @@ def bodies_of(team):
         "JobPatch": [{"payload": 1}, {"priority": "bulk"}, blob],
         "RunCreate": [{}, blob],
         "JobRedrive": [{}, {"when": "ended"}],
+        "SignalRequest": [{"name": "paid", "value": 1}],
+        "WaitRequest": [{"name": "paid", "timeout_s": 60}],
         "FlowClear": [{"tasks": ["pay"]}, {}],
         "DiscardRequest": [{"finished": True}],
         "BulkRequest": bulk,

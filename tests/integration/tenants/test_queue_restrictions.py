@@ -59,9 +59,9 @@ async def test_without_strict_queues_the_pass_notices_blobs_and_changes(tmp_path
     assert revealing.keys() == {"GET /v1/blobs/{payload_ref}", "POST /v1/schedules/{schedule}/runs", *attaching}, revealing
     assert changing >= {
         *(f"POST /v1/jobs{suffix}" for suffix in ("", ":batch", ":cancel", ":run", ":redrive")),
-        *(f"POST /v1/jobs/{{job_id}}:{verb}" for verb in ("run", "redrive", "clear")),
+        *(f"POST /v1/jobs/{{job_id}}:{verb}" for verb in ("run", "signal", "redrive", "clear")),
         *(f"{method} /v1/jobs/{{job_id}}" for method in ("PATCH", "DELETE")),
-        *(f"POST /v1/attempts/{{lease_token}}:{verb}" for verb in ("heartbeat", "checkpoint", "complete", "release")),
+        *(f"POST /v1/attempts/{{lease_token}}:{verb}" for verb in ("heartbeat", "checkpoint", "wait", "complete", "release")),
         *(f"POST /v1/attempts:{verb}" for verb in ("heartbeat", "acknowledge", "complete")),
         *(f"{method} /v1/schedules/{{schedule}}" for method in ("PUT", "PATCH", "DELETE")),
         *(f"POST /v1/schedules/{{schedule}}{suffix}" for suffix in (":pause", ":backfill", "/runs")),

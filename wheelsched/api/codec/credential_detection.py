@@ -23,9 +23,10 @@ from wheelsched.core.schemas.events import SinkPut
 from wheelsched.core.schemas.flows import FlowTask, RawFlowTasksSchema
 from wheelsched.core.schemas.jobs import CommonJobRequestFields, HttpTarget, JobPatch, JobTemplate
 from wheelsched.core.schemas.schedules import RunCreate
+from wheelsched.core.schemas.waits import SignalRequest
 from wheelsched.node import Node
 
-Checked = CommonJobRequestFields | JobPatch | RunCreate | SinkPut | CheckpointRequest | BroadcastBatch
+Checked = CommonJobRequestFields | JobPatch | RunCreate | SinkPut | CheckpointRequest | BroadcastBatch | SignalRequest
 
 # Each pattern starts with a literal, which is searched for quickly. Each repeat is bounded, or stops at the slash that the next
 # candidate must contain, so a search takes linear time. A quote ends a match, so none spans two JSON strings.
@@ -99,6 +100,9 @@ def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
     """Yield the JSON pointer and content of each request field that must be searched for credentials."""
     if isinstance(model, SinkPut):
         yield from _pairs("/headers", model.headers or {})
+        return
+    if isinstance(model, SignalRequest):
+        yield from (("/name", model.name.encode()), ("/value", bytes(model.value)))
         return
     if isinstance(model, BroadcastBatch):
         yield from ((f"/messages/{index}/payload", bytes(message.payload)) for index, message in enumerate(model.messages))

@@ -84,6 +84,7 @@ WaitCode = Literal[
     "not-due",
     "window",
     "backoff",
+    "sleeping",
     "no-worker",
     "queue-paused",
     "queue-cap",

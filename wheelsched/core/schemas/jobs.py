@@ -563,6 +563,11 @@ class Job(ResponseModel, kw_only=True):
     version: Annotated[int, Meta(description="Starts at 1, and grows with every change. Becoming due is not a change.")]
     attempt: Annotated[int, Meta(description="The current attempt's number, or 0 before the first.")]
     attempt_base: Annotated[int, Meta(description="The attempts before the job's last redrive. It is absent if 0.")] | UnsetType = UNSET
+    earned_attempts: (
+        Annotated[int, Meta(description="The attempts that new steps and waits have added to the retry policy. It is absent if 0.")]
+        | UnsetType
+    ) = UNSET
+    waiting_for: Annotated[str, Meta(description="The wait in which the job sleeps, until `next_attempt_at`.")] | UnsetType = UNSET
     created_at: Instant
     updated_at: Instant
     started_at: Instant | UnsetType = UNSET

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import key_digest
 from wheelsched.engine import expiries
+from wheelsched.engine.attempt_data import attempt_data_of, put_attempt_data
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.rewind.job_times import JobClock
@@ -25,6 +26,8 @@ _VERSIONS_MAX: Final = 256
 def correct_job(context: ApplyContext, before: JobState) -> JobState:
     """Give a job its true times, and return its new state. Its version stays, so this is no event."""
     clock = JobClock(context.group_state, before)
+    if before.fencing and before.status not in (SUCCEEDED, DISCARDED):
+        before = _correct_waits(context, clock, before)
     after = _correct_finished(context, clock, before) if before.status >= SUCCEEDED else _correct_unfinished(context, clock, before)
     if before.version > 1 and before.status != DISCARDED:
         _correct_history(context, clock, before)
@@ -33,6 +36,18 @@ def correct_job(context: ApplyContext, before: JobState) -> JobState:
     if before.job_key:
         correct_job_key(context, key_digest(before.tenant, before.queue, before.job_key))
     return after
+
+
+def _correct_waits(context: ApplyContext, clock: JobClock, job: JobState) -> JobState:
+    """Correct the times of a job's waits and of its retry period."""
+    data = attempt_data_of(context, job)
+    waits = tuple(
+        replace(wait, began_at_ms=clock.true_ms(wait.began_at_ms), until_ms=clock.moved_ms(wait.until_ms, wait.began_at_ms))
+        for wait in data.waits
+    )
+    from_ms, snoozed_at_ms = clock.true_ms(data.progress.period_from_ms), clock.true_ms(data.progress.snoozed_at_ms)
+    corrected = replace(data, waits=waits, progress=replace(data.progress, period_from_ms=from_ms, snoozed_at_ms=snoozed_at_ms))
+    return job if corrected == data else put_attempt_data(context, job, corrected)
 
 
 def _correct_unfinished(context: ApplyContext, clock: JobClock, before: JobState) -> JobState:

@@ -45,15 +45,17 @@ def current_job(*, or_local: bool = False) -> Job[Any] | None:
 
     Args:
         or_local: Outside any job, return a new local one, so that a function with steps can also be called in place. Its steps always
-            run, and nothing is stored. In a thread that a handler has started, this raises RuntimeError, because a retry would get
-            another idempotency key.
+            run, its waits time out at once, and nothing is stored. In a thread that a handler has started, this raises RuntimeError,
+            because a retry would get another idempotency key.
     """
     job = CURRENT.get() or running_job()
     if job is not None or not or_local:
         return job
     if _dedications and not _HAS_CONTEXT.get():
         raise RuntimeError("this thread belongs to no job; pass the job to it, or call its function with contextvars.copy_context().run")
-    return local_job(local_claim(NewJob("local")))
+    job = local_job(local_claim(NewJob("local")))
+    job._signs.is_direct_call = True
+    return job
 
 
 def local_job(claimed: ClaimedJob) -> Job[Any]:

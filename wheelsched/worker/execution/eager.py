@@ -24,7 +24,7 @@ from wheelsched.worker.attempt.current import CURRENT, local_claim, local_job
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.execution.pool_process import _event_loop
-from wheelsched.worker.outcomes import succeeded
+from wheelsched.worker.outcomes import Suspended, deciding_error, succeeded
 from wheelsched.worker.tasks.batch_task import BatchTask, only_result
 from wheelsched.worker.tasks.task import Kind, Task
 
@@ -106,8 +106,13 @@ class _EagerClient:
         token = CURRENT.set(job)
         try:
             end = succeeded(claimed.lease_token, await self._run(task, job))
+        except BaseException as error:
+            if job._signs.verdict is None or not isinstance(deciding_error(error), Suspended):
+                raise
         finally:
             CURRENT.reset(token)
+        if job._signs.verdict is not None:
+            raise job._signs.verdict
         return self._store(claimed, "SUCCEEDED" if end.outcome == "succeeded" else "DEAD", end.result, end.error)
 
     def _store(self, claimed: ClaimedJob, status: Literal["SUCCEEDED", "DEAD"], result: Any, error: Any) -> client.Job:

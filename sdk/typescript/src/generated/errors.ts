@@ -89,6 +89,13 @@ export class JobFinishedError extends WheelschedError {
   override readonly status = 409;
 }
 
+/** The job has stopped waiting for this signal. */
+export class WaitEndedError extends WheelschedError {
+  override readonly name = "WaitEndedError";
+  override readonly code = "wait-ended";
+  override readonly status = 409;
+}
+
 /** The name is already in use. */
 export class NameTakenError extends WheelschedError {
   override readonly name = "NameTakenError";
@@ -232,6 +239,7 @@ export const ERROR_BY_CODE = new Map<string, typeof WheelschedError>([
   ["job-not-scheduled", JobNotScheduledError],
   ["job-started", JobStartedError],
   ["job-finished", JobFinishedError],
+  ["wait-ended", WaitEndedError],
   ["name-taken", NameTakenError],
   ["stale-lease", StaleLeaseError],
   ["concurrency-limit", ConcurrencyLimitError],

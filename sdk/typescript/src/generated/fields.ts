@@ -3,6 +3,7 @@
 /** Fields that hold arbitrary JSON. */
 export const VERBATIM_FIELDS: ReadonlySet<string> = new Set([
   "checkpoint",
+  "ended",
   "error",
   "lastError",
   "last_error",
@@ -10,11 +11,13 @@ export const VERBATIM_FIELDS: ReadonlySet<string> = new Set([
   "progress",
   "result",
   "state",
+  "value",
 ]);
 
 /** Fields that hold an object whose keys are data. */
 export const MAP_FIELDS: ReadonlySet<string> = new Set([
   "depth",
+  "ended",
   "headers",
   "labels",
   "refused",

@@ -492,7 +492,7 @@ export interface ClaimedJobInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   fireAt: string;
   timeoutS: number;
-  /** The last attempt is `attemptBase` plus this. */
+  /** The last attempt is `attemptBase` plus this, which includes earned attempts. */
   maxAttempts: number;
   labels: Record<string, string>;
   /**
@@ -1184,6 +1184,10 @@ export interface Job {
   attempt: number;
   /** The attempts before the job's last redrive. It is absent if 0. */
   attemptBase?: number;
+  /** The attempts that new steps and waits have added to the retry policy. It is absent if 0. */
+  earnedAttempts?: number;
+  /** The wait in which the job sleeps, until `nextAttemptAt`. */
+  waitingFor?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   createdAt: string;
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -1632,7 +1636,7 @@ export interface Problem {
   status: number;
   detail: string;
   /** Identifies the error. A later release may add codes; handle an unknown one by its `status`. */
-  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "job-started" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
+  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "job-started" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch" | "wait-ended";
   errors?: Array<FaultInfo>;
   quota?: string;
   requiredFormat?: number;
@@ -2244,6 +2248,18 @@ export interface SessionInfo {
   lifetimeS?: number;
 }
 
+export interface SignalInfo {
+  /** False if an earlier signal with this name has another value, which stays. */
+  isFirst: boolean;
+}
+
+export interface SignalRequest {
+  /** Identifies the wait within its job. */
+  name: string;
+  /** Any JSON value but null. */
+  value: unknown;
+}
+
 export interface SigningRotated {
   /** An RFC 3339 timestamp with an offset or Z. */
   createdAt: string;
@@ -2581,9 +2597,21 @@ export interface TroubleInfo {
   jobId?: string;
 }
 
+export interface WaitInfo {
+  /** The job's waits that have ended, each with its signal, or null after a timeout. */
+  ended: Record<string, unknown>;
+}
+
 export interface WaitReason {
-  code: "backoff" | "behind-others" | "breaker-open" | "children" | "held" | "key-busy" | "key-rate" | "no-leader" | "no-worker" | "not-closed" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "window";
+  code: "backoff" | "behind-others" | "breaker-open" | "children" | "held" | "key-busy" | "key-rate" | "no-leader" | "no-worker" | "not-closed" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "sleeping" | "window";
   detail: string;
+}
+
+export interface WaitRequest {
+  /** Identifies the wait within its job. */
+  name: string;
+  /** A later request can shorten the wait, but not extend it. */
+  timeoutS: number;
 }
 
 export interface Waiting {

@@ -1,0 +1,1 @@
+"""A handler's sleeps, and its waits for signals."""
