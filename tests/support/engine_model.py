@@ -20,6 +20,7 @@ from wheelsched.model import keys
 from wheelsched.model.blobs import make_ref, naming_key
 from wheelsched.model.commands import (
     AnyCommand,
+    BeginWait,
     Cancel,
     CancelUnstarted,
     Claim,
@@ -35,6 +36,8 @@ from wheelsched.model.commands import (
     ReleaseLease,
     Reply,
     RunNow,
+    SaveCheckpoint,
+    SignalJob,
     SucceedWithBlob,
     UpdateJob,
     decode_entry,
@@ -51,6 +54,7 @@ JOBS = ("a", "b", "c", "d")
 FINAL = {S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED}
 LEASED = {S.RUNNING, S.CANCEL_REQUESTED}
 MAX_ATTEMPTS, INITIAL_MS, MAX_MS, DEADLINE_MS = 3, 1_000, 2_500, 4_000
+WAITS = ("paid", "packed", "shipped")
 JITTERS = (0, 2**31, 2**32 - 1)
 RETENTIONS = ((-1, -1), (-1, -1), (0, -1), (-1, 0), (2 * KEEP_KEYED_MS, 61_000))
 
@@ -77,6 +81,13 @@ class ModelJob:
     retention: int = -1
     dead_retention: int = -1
     has_expired: bool = False
+    first_started: int = 0
+    started: int = 0
+    earned: int = 0  # the failures before its latest step or wait
+    deadlines: dict[str, int] = field(default_factory=dict)  # of the waits that it has reached
+    values: dict[str, bytes] = field(default_factory=dict)  # its signals, and null for each wait that has timed out
+    open_wait: str = ""  # what its current or last attempt has waited for in vain
+    was_run: bool = False  # during its current or last attempt
     seen_tokens: list[tuple[int, int]] = field(default_factory=list)
 
     @property
@@ -97,6 +108,7 @@ class ModelGroup:
         self.time = 0
         self.watermark = 0
         self.fencing = 0
+        self.reached: set[str] = set()
 
     def place(self, job: ModelJob, status: Status, due: int) -> int:
         """Let the job wait for `due`; returns the instant it gets."""
@@ -141,6 +153,7 @@ class ModelGroup:
         self.fencing += 1
         job.attempt += 1
         job.status, job.fencing, job.outcome = S.RUNNING, self.fencing, Outcome.RUNNING
+        job.started, job.first_started, job.open_wait, job.was_run = self.time, job.first_started or self.time, "", False
         job.seen_tokens.append((job.attempt, job.fencing))
         return True
 
@@ -157,7 +170,7 @@ class ModelGroup:
             return "" if again else "stale-lease"
         job.version += 1
         job.outcome = outcome
-        failures = job.attempt - job.base
+        failures = job.attempt - job.base - job.earned
         if outcome is Outcome.SUCCEEDED:
             self.end(job, S.SUCCEEDED)
         elif job.status is S.CANCEL_REQUESTED or outcome is Outcome.CANCELLED:
@@ -165,7 +178,10 @@ class ModelGroup:
         elif outcome is Outcome.FATAL_FAILURE or failures >= MAX_ATTEMPTS:
             self.end(job, S.DEAD)
         else:
-            backoff = int(Fraction(jitter, 2**32) * min(MAX_MS, INITIAL_MS * 2 ** (job.attempt - 1)))
+            backoff = int(Fraction(jitter, 2**32) * min(MAX_MS, INITIAL_MS * 2 ** (job.attempt - job.earned - 1)))
+            if job.was_run:
+                self.reached.add("a run ends a backoff")
+                retry_after = 0
             self.place(job, S.RETRYING, self.stamp + (retry_after if retry_after >= 0 else backoff))
         return ""
 
@@ -176,18 +192,62 @@ class ModelGroup:
         job.version += 1
         job.outcome = Outcome.RELEASED
         job.was_released |= not undelivered and job.status is S.RUNNING
-        job.is_retry = bool(delay_ms) or job.attempt - 1 != job.base
+        is_snooze = bool(delay_ms) or (job.attempt == 1 and job.started != job.first_started)
+        job.is_retry = is_snooze or job.attempt - 1 != job.base
         if job.status is S.CANCEL_REQUESTED:
             self.end(job, S.CANCELLED)
-        elif delay_ms:
+        elif is_snooze:
             job.attempt, job.deadline = job.attempt - 1, -1
-            self.place(job, S.RETRYING, self.stamp + delay_ms)
+            due = self.stamp if job.was_run else self.stamp + delay_ms
+            if job.open_wait:
+                self.reached.add("a signal comes before the snooze" if job.open_wait in job.values else "a job sleeps")
+                due = self.stamp if job.open_wait in job.values else job.deadlines[job.open_wait]
+            self.place(job, S.RETRYING, due)
         else:
             job.attempt -= 1
             job.status = S.QUEUED
+            job.first_started *= bool(job.attempt)
             if not undelivered:
                 job.deadline = -1
         return ""
+
+    def note_progress(self, job: ModelJob) -> None:
+        if job.attempt < job.base + job.earned + MAX_ATTEMPTS:
+            job.earned = job.attempt - 1 - job.base
+            self.reached.add("attempts are earned" if job.earned else "a first attempt earns nothing")
+        else:
+            self.reached.add("a last attempt earns nothing")
+
+    def wait(self, name: str, token: tuple[int, int], wait: str, timeout_ms: int) -> tuple[str, dict[str, bytes]]:
+        job = self.leased(name, token)
+        if job is None:
+            return "stale-lease", {}
+        if wait not in job.deadlines:
+            self.note_progress(job)
+        job.deadlines[wait] = min(job.deadlines.get(wait, self.stamp + timeout_ms), self.stamp + timeout_ms)
+        job.values = {each: b"null" for each, until in job.deadlines.items() if until <= self.stamp} | job.values
+        if wait not in job.values:
+            job.open_wait = wait
+        return "", {each: value for each, value in job.values.items() if each in job.deadlines}
+
+    def signal(self, name: str, wait: str, value: bytes) -> tuple[str, bool]:
+        job = self.find(name)
+        if job is None:
+            return "not-found", False
+        if job.values.get(wait, b"null") != b"null":
+            self.reached.add("a signal is repeated")
+            return "", job.values[wait] == value
+        if wait in job.values or job.deadlines.get(wait, self.stamp + 1) <= self.stamp:
+            self.reached.add("a signal is late")
+            return "wait-ended", False
+        if job.status in (FINAL - {S.DEAD}) | {S.CANCEL_REQUESTED}:
+            return "job-finished", False
+        job.values[wait] = value
+        if job.status is S.RETRYING and job.outcome is Outcome.RELEASED and job.open_wait == wait:
+            self.reached.add("a signal wakes a job")
+            job.version += 1
+            self.place(job, S.RETRYING, self.stamp)
+        return "", True
 
     def expire_start(self, name: str) -> None:
         job = self.jobs.get(name)
@@ -236,6 +296,7 @@ class ModelGroup:
             return "not-found"
         if job.status in FINAL or job.status is S.CANCEL_REQUESTED:
             return "job-finished"
+        job.was_run |= job.status is S.RUNNING
         if job.status in (S.SCHEDULED, S.RETRYING):
             job.version += 1
             moved = job.status is S.SCHEDULED
@@ -250,7 +311,7 @@ class ModelGroup:
         if job.status is not S.DEAD:
             return "job-finished"
         job.version += 1
-        job.base, job.finished, job.is_retry = job.attempt, 0, False
+        job.base, job.earned, job.finished, job.is_retry = job.attempt, 0, 0, False
         job.fire_at = self.place(job, S.SCHEDULED, self.stamp + delay)
         return ""
 
@@ -322,6 +383,9 @@ KINDS = (
     "purge",
     "nothing",
     "start_deadline",
+    "wait",
+    "signal",
+    "save_step",
 )
 STEPS = st.lists(
     st.builds(
@@ -360,7 +424,7 @@ class Story:
         command, expected = self._act(step)
         commands = [] if command is None else [command]
         # A group that dispatches lets a Fire follow whatever may be due now; else the seen status would lag behind the move.
-        if step.fire or isinstance(command, RunNow | UpdateJob | Redrive | Complete | ExpireAttempt):
+        if step.fire or isinstance(command, RunNow | UpdateJob | Redrive | Complete | ExpireAttempt | SignalJob):
             commands.append(self._fire(step))
         if not commands:
             model.time = time_before  # no entry, so the group's time stands still
@@ -453,6 +517,20 @@ class Story:
         delay_ms = step.number * 100 if step.number % 4 == 1 else 0
         return ReleaseLease(job_id, *token, undelivered, delay_ms=delay_ms), self.model.release(step.job, token, undelivered, delay_ms)
 
+    def _wait(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
+        token, wait, timeout_ms = self._token(step, job), WAITS[step.number % 3], (0, 2_000, 20_000, 60_000)[step.number // 16]
+        return BeginWait(job_id, *token, wait, timeout_ms), self.model.wait(step.job, token, wait, timeout_ms)
+
+    def _signal(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
+        wait, value = WAITS[step.number % 3], b"%d" % (step.number % 2)
+        return SignalJob(job_id, "acme", wait, value, 100), self.model.signal(step.job, wait, value)
+
+    def _save_step(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
+        token = self._token(step, job)
+        if leased := self.model.leased(step.job, token):
+            self.model.note_progress(leased)
+        return SaveCheckpoint(job_id, *token, b"1", has_new_step=True), "" if leased else "stale-lease"
+
     def _extend(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)
         return ExtendLease(job_id, *token, 7_000), "" if self.model.leased(step.job, token) else "stale-lease"
@@ -500,6 +578,10 @@ class Story:
                     assert not self.tokens or state.fencing > self.tokens[-1], "token_grows"
                     self.tokens.append(state.fencing)
                     assert state.fire_at_ms <= self.fired_up_to_ms, "never_early"
+        elif step.kind == "wait":
+            assert (reply.refusal, dict(reply.ended)) == expected, (step, reply)
+        elif step.kind == "signal":
+            assert (reply.refusal, bool(reply.count)) == expected, (step, reply)
         elif step.kind == "purge":
             assert reply.count == expected
         else:
@@ -553,12 +635,28 @@ def told(steps: Iterable[Step]) -> Story:
 
 def random_stories(rng: random.Random, count: int) -> Iterator[Story]:
     """Long ones, of few jobs, to which much happens."""
-    kinds = [kind for kind in KINDS if kind not in ("discard", "purge")] + ["claim", "redrive", "redrive", "start_deadline"]
+    kinds = [kind for kind in KINDS if kind not in ("discard", "purge", "wait", "signal", "save_step")] + [
+        "claim",
+        "redrive",
+        "redrive",
+        "start_deadline",
+    ]
     for _ in range(count):
         yield told(
             Step(rng.choice(kinds), rng.choice("ab"), rng.choice((0, 1, 700, 3_000, 9_000, -2_500)), rng.randrange(64), rng.random() < 0.5)
             for _ in range(50)
         )
+
+
+def waiting_stories(rng: random.Random, count: int) -> Iterator[Story]:
+    """Yield stories of one job that keeps waiting, failing and being signalled."""
+    steps = [("claim", 0)] * 4 + [("complete", 1), ("release", 1), ("release", 0), ("run", 0), ("redrive", 0), ("save_step", 0)]
+    for _ in range(count):
+        story = told([Step("create", "a", 0, 0, True)])
+        for _ in range(40):
+            kind, number = rng.choice([*steps, ("wait", rng.randrange(64)), ("wait", rng.randrange(64)), ("signal", rng.randrange(64))])
+            story.step(Step(kind, "a", rng.choice((0, 1, 700, 3_000, -2_500)), number, rng.random() < 0.8))
+        yield story
 
 
 def play_again(entries: list[bytes], *, keeps_cache: bool) -> tuple[EngineGroup, list[Effect]]:

@@ -285,3 +285,23 @@ async def test_the_overlap_of_a_rotation_counts_from_its_true_time(error_ms):
         assert site.seconds_until(ends.pop(old["token_id"])) == about(3_600) and list(ends.values()) == [later, later]
         new_secret, old_secret = (await site.call("GET", "/v1/signing-secrets?host=example.org"))["secrets"]
         assert site.seconds_until(old_secret["expires_at"]) == about(3_600) and new_secret["expires_at"] is None
+
+
+@AHEAD
+async def test_a_wait_that_began_under_the_wrong_clock_keeps_its_length(error_ms):
+    async def wait(claimed):
+        return (await site.call("POST", f"/v1/attempts/{claimed['lease_token']}:wait", {"name": "nap", "timeout_s": 600}))["ended"]
+
+    async def claim():
+        (claimed,) = (await site.call("POST", "/v1/queues/naps:claim", {"wait_s": 5}))["jobs"]
+        return claimed
+
+    async with open_site() as site:
+        await site.set_clocks(error_ms)
+        job_id = (await site.call("POST", "/v1/jobs", {"queue": "naps"}))["job_id"]
+        assert await wait(claimed := await claim()) == {}
+        await site.call("POST", f"/v1/attempts/{claimed['lease_token']}:release", {"delay_s": 1})
+        await site.correct_clocks()
+        assert site.seconds_until((await site.job(job_id))["next_attempt_at"]) == about(600)
+        await asyncio.sleep(615)
+        assert await wait(await claim()) == {"nap": None}

@@ -6,6 +6,8 @@ from datetime import timedelta
 
 import pytest
 
+from tests.integration.sdk.test_tasks import served, working
+from tests.support import waiting
 from tests.support.sealed import CODEC
 from wheelsched.client import NewJob
 from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, PayloadTooLarge, WaitEnded
@@ -457,3 +459,19 @@ async def test_a_snooze_that_leaves_a_step_passes_through_except_exception(node)
     assert calls == []
     with pytest.raises(Snooze):
         current_job(or_local=True).step_blocking("poll", poll)
+
+
+@pytest.mark.slow
+@pytest.mark.blocking_allowed
+async def test_a_sleeper_frees_its_pool_process_and_repeats_no_step():
+    async with served() as (node, client, _):
+        app = App(node.url, wait_s=0.1, concurrency=1)
+        task = app.task("q", processes=True)(waiting.await_approval)
+        jobs = [await task.create(retry=ONCE) for _ in range(2)]
+        async with working(app):
+            while not all([(await client.jobs.get(job.job_id)).waiting_for for job in jobs]):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            for job in jobs:
+                asked = (await client.jobs.get(job.job_id)).checkpoint["steps"]["ask"]
+                await client.jobs.signal(job.job_id, "approval", job.job_id)
+                assert await task.wait(job.job_id, timeout_s=120) == [asked, job.job_id]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tests.harness.process import share
 from tests.support.builders import one_by_one
-from tests.support.engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told
+from tests.support.engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told, waiting_stories
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_attempt
 from wheelsched.model.states import FINAL, LEGAL, Status
@@ -64,3 +64,13 @@ def test_random_stories_reach_every_move() -> None:
     expected = LEGAL - {(Status.DEAD, Status.SUCCEEDED)}  # That needs an acknowledgement, which these stories never send.
     assert reached >= expected, [(before.name, after.name) for before, after in sorted(expected - reached)]
     assert seen <= MOVES_SEEN
+
+
+@pytest.mark.slow
+def test_stories_of_waits_agree_with_the_model_and_reach_every_case() -> None:
+    stories = list(waiting_stories(random.Random(7), 200))
+    assert set().union(*(story.moves for story in stories)) <= MOVES_SEEN
+    assert set().union(*(story.model.reached for story in stories)) == {
+        *("a job sleeps", "a signal wakes a job", "a signal comes before the snooze", "a signal is repeated", "a signal is late"),
+        *("attempts are earned", "a first attempt earns nothing", "a last attempt earns nothing", "a run ends a backoff"),
+    }
