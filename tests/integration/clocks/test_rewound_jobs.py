@@ -299,7 +299,8 @@ async def test_a_wait_that_began_under_the_wrong_clock_keeps_its_length(error_ms
     async with open_site() as site:
         await site.set_clocks(error_ms)
         job_id = (await site.call("POST", "/v1/jobs", {"queue": "naps"}))["job_id"]
-        assert await wait(claimed := await claim()) == {}
+        claimed = await claim()
+        assert await wait(claimed) == {}
         await site.call("POST", f"/v1/attempts/{claimed['lease_token']}:release", {"delay_s": 1})
         await site.correct_clocks()
         assert site.seconds_until((await site.job(job_id))["next_attempt_at"]) == about(600)

@@ -426,7 +426,7 @@ async def test_waits_time_out_at_once_in_eager_mode_and_in_a_direct_call():
         return [await current_job(or_local=True).wait_for("paid", timeout_s=DAY_S)]
 
     with app.running_eagerly():
-        assert await (await waits.enqueue()).result() == await waits() == [None]
+        assert (await waits.task.create({})).result == await waits() == [None]
 
 
 async def test_on_format_8_the_attempt_fails_and_names_the_format():
@@ -455,7 +455,7 @@ async def test_a_snooze_that_leaves_a_step_passes_through_except_exception(node)
     job = await node.client.jobs.get(await start(node, app := app_of(handler)))
     assert (job.status, job.attempt, job.next_attempt_at, calls) == ("RETRYING", 0, node.now + timedelta(seconds=60), [])
     with app.running_eagerly(), pytest.raises(Snooze):
-        await app.tasks["q"].enqueue(None)
+        await app.tasks["q"].create()
     assert calls == []
     with pytest.raises(Snooze):
         current_job(or_local=True).step_blocking("poll", poll)
@@ -465,7 +465,7 @@ async def test_a_snooze_that_leaves_a_step_passes_through_except_exception(node)
 @pytest.mark.blocking_allowed
 async def test_a_sleeper_frees_its_pool_process_and_repeats_no_step():
     async with served() as (node, client, _):
-        app = App(node.url, wait_s=0.1, concurrency=1)
+        app = App(node.url, wait_s=0.1, slots=1)
         task = app.task("q", processes=True)(waiting.await_approval)
         jobs = [await task.create(retry=ONCE) for _ in range(2)]
         async with working(app):

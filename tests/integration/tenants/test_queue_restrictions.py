@@ -59,9 +59,9 @@ async def test_without_strict_queues_the_pass_notices_blobs_and_changes(tmp_path
     assert revealing.keys() == {"GET /v1/blobs/{payload_ref}", "POST /v1/schedules/{schedule}/runs", *attaching}, revealing
     assert changing >= {
         *(f"POST /v1/jobs{suffix}" for suffix in ("", ":batch", ":cancel", ":run", ":redrive")),
-        *(f"POST /v1/jobs/{{job_id}}:{verb}" for verb in ("run", "signal", "redrive", "clear")),
+        *(f"POST /v1/jobs/{{job_id}}:{verb}" for verb in ("run", "redrive", "clear")),
         *(f"{method} /v1/jobs/{{job_id}}" for method in ("PATCH", "DELETE")),
-        *(f"POST /v1/attempts/{{lease_token}}:{verb}" for verb in ("heartbeat", "checkpoint", "wait", "complete", "release")),
+        *(f"POST /v1/attempts/{{lease_token}}:{verb}" for verb in ("heartbeat", "checkpoint", "complete", "release")),
         *(f"POST /v1/attempts:{verb}" for verb in ("heartbeat", "acknowledge", "complete")),
         *(f"{method} /v1/schedules/{{schedule}}" for method in ("PUT", "PATCH", "DELETE")),
         *(f"POST /v1/schedules/{{schedule}}{suffix}" for suffix in (":pause", ":backfill", "/runs")),
@@ -78,3 +78,16 @@ async def test_by_default_no_route_reveals_or_changes_another_queues_work(tmp_pa
         revealing, changing = await call_every_route(cluster)
     assert not revealing
     assert not changing
+
+
+async def test_a_signal_and_a_wait_need_a_token_for_the_queue(tmp_path):
+    async with open_cluster(tmp_path, 1) as cluster:
+        team = await TwoQueues(cluster).open()
+        signal = f"/v1/jobs/{await team.create('payment', {'queue': 'payments'})}:signal", {"name": "paid", "value": 7}
+        wait = f"/v1/attempts/{await team.claim('payment')}:wait", {"name": "paid", "timeout_s": 60}
+        foreign, worker = await team.token("orders"), await team.token("payments", scopes=["work"])
+        for request, token, status in ((signal, foreign, 404), (signal, worker, 403), (wait, foreign, 403)):
+            assert (await team.call("POST", *request, token)).status == status
+        assert await team.ok("POST", *wait, worker) == {"ended": {}}
+        await team.ok("POST", *signal, await team.token("payments", scopes=["produce"]))
+        assert await team.ok("POST", *wait, worker) == {"ended": {"paid": 7}}

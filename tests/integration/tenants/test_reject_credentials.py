@@ -172,3 +172,9 @@ async def test_a_log_loses_only_the_line_with_a_credential_and_its_request_takes
         first, second, third = (line["message"] for line in stored["attempts"][0]["lines"])
         assert (stored["status"], first, third) == (status, "before", "after")
         assert (KEY_ID in second, "an AWS access key id" in second) == (tenant == "bolt", tenant == "acme")
+
+
+async def test_a_signal_is_checked(callers: Callers) -> None:
+    job, attempt = await start_attempt(callers, "acme")
+    check_problem((await callers.call("POST", f"{job}:signal", {"name": "paid", "value": [KEY_ID]}, tenant="acme")).json, "/value")
+    assert await callers.ok("POST", f"{attempt}:wait", {"name": "paid", "timeout_s": 60}, tenant="acme") == {"ended": {}}
