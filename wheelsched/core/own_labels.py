@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 # What JSON does not keep of the job's payload, such as a time's zone. It goes wherever the payload goes.
+# It has the payload's checksum, against which a reader could test guesses, so it is also hidden wherever the payload is.
 DETAILS_LABEL: Final = "wheelsched.details"
 
 

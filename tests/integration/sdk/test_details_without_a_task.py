@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
+from tests.integration.tenants.two_queues import TwoQueues, open_cluster
 from tests.support.observed import observed
 from wheelsched.client import Codec, NewJob
 from wheelsched.core.own_labels import DETAILS_LABEL
@@ -130,3 +131,19 @@ async def test_a_request_with_details_repeats_the_same_one_without_them(node):
     for send in (lambda **job: node.client.jobs.create("q", **job), lambda **run: node.client.schedules.run("s", **run)):
         first = await send(payload=RENAME.model_dump(), idempotency_key="k")
         assert (await send(payload=RENAME, idempotency_key="k")).job_id == first.job_id
+
+
+@pytest.mark.virtual_time
+async def test_a_task_hides_the_details_that_it_inherits_from_a_private_flow(tmp_path):
+    async with open_cluster(tmp_path, 1) as cluster:
+        team = await TwoQueues(cluster).open()
+        await team.ok("PUT", "/v1/queues/payroll", {"private": True})
+        flow = {"queue": "payroll", "payload": 1, "labels": {DETAILS_LABEL: "guess"}, "tasks": {"only": {"queue": "orders"}}}
+        await team.ok("POST", "/v1/jobs", flow)
+        for scope, labels in (("operate", {DETAILS_LABEL: "guess"}), ("read", {})):
+            token = (await team.ok("POST", "/v1/tokens", {"name": scope, "scopes": sorted({"read", scope})}))["token"]
+            listed, found = [
+                (await team.call("GET", f"/v1/jobs?queue=orders{query}", token=token)).json["jobs"]
+                for query in ("", f"&label={DETAILS_LABEL}:guess")
+            ]
+            assert (listed[0]["labels"], len(found)) == (labels, len(labels))

@@ -12,6 +12,7 @@ import pytest
 from tests.support.observed import observed
 from wheelsched.client import BatchFailed
 from wheelsched.core.errors import JobFinished
+from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.core.schemas.enums import FINAL
 from wheelsched.scheduler.running.leases import CALL_GRACE_MS
 
@@ -267,9 +268,15 @@ class Patch(pydantic.BaseModel):
 async def value_details(cell):
     sent = Patch(name="Ada", at=datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin")))
     cell.register(Patch)
+    await cell.client.queues.put(cell.queue, private=True)
     await cell.enqueue({"payload": sent})
-    await cell.work()
+    job = await cell.client.jobs.get(await cell.work())
     assert observed(cell.received) == observed([sent])
+    # The details have the payload's checksum, against which a reader could test guesses.
+    reader = await a_reader(cell)
+    assert DETAILS_LABEL not in await shown_to(reader, cell)
+    guess = {"queue": cell.queue, "status": job.status, "labels": {DETAILS_LABEL: job.labels[DETAILS_LABEL]}}
+    assert [bool((await client.jobs.list(**guess)).items) for client in (cell.client, reader)] == [True, False]
 
 
 @rule("labels")
@@ -292,9 +299,11 @@ async def large_result(cell):
     assert ((await cell.client.jobs.wait(attempt.job_id)).result == result) is True
 
 
-async def shown_to_a_reader(cell):
-    token = await cell.client.tokens.create(cell.queue, scopes=["read"])
-    reader = cell.site.client_for(token.token)
+async def a_reader(cell):
+    return cell.site.client_for((await cell.client.tokens.create(cell.queue, scopes=["read"])).token)
+
+
+async def shown_to(reader, cell):
     schedules = await reader.request("GET", "/v1/schedules", query={"queue": cell.queue})
     return await cell.everything_shown(reader) + schedules.decode()
 
@@ -305,7 +314,7 @@ async def private_queue(cell):
     await cell.enqueue({"payload": MARKER})
     assert MARKER in (await cell.claim()).payload
     assert MARKER in await cell.everything_shown(cell.client)
-    assert MARKER not in await shown_to_a_reader(cell)
+    assert MARKER not in await shown_to(await a_reader(cell), cell)
 
 
 @rule("target")
@@ -317,6 +326,6 @@ async def masked_target(cell):
     (job,) = (await cell.client.jobs.list(queue=cell.queue, status="QUEUED")).items
     target = str((await cell.client.jobs.get(job.job_id)).target)
     assert [secret for secret in secrets if secret not in target] == []
-    shown = await shown_to_a_reader(cell)
+    shown = await shown_to(await a_reader(cell), cell)
     assert job.job_id in shown
     assert [secret for secret in secrets if secret in shown] == []

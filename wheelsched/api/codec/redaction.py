@@ -18,6 +18,7 @@ from wheelsched.api.codec import content, responses
 from wheelsched.api.context.request import Request, Response
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.limits import CALLBACK_BODY_KEPT_BYTES_MAX, PAYLOAD_PREVIEW_BYTES
+from wheelsched.core.own_labels import with_payload_details
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.jobs import Job
 from wheelsched.core.schemas.schedules import Schedule
@@ -108,7 +109,10 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
             rendered.retry_reason = reason
     if view == "preview" and record.state.status in LEASED and record.state.worker_name:
         rendered.worker = record.state.worker_name
-    if hides_inherited_payload(node, request, record):
+    inherits_hidden_payload = hides_inherited_payload(node, request, record)
+    if is_hidden or inherits_hidden_payload:
+        rendered.labels = with_payload_details(record.spec.labels, "")
+    if inherits_hidden_payload:
         rendered.payload = rendered.payload_ref = UNSET
     elif view == "preview" and not is_hidden and record.payload not in (b"", b"null"):
         rendered.payload_preview = _preview(record.payload)

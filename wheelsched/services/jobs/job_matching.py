@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.core.schemas.callbacks import decode_target, has_body
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import JobState
@@ -39,20 +40,36 @@ def is_upcoming_run(record: JobRecord) -> bool:
 
 def has_wanted_text(wanted: JobFilter, record: JobRecord, privacy: ContentPrivacy) -> bool:
     """Return whether a job has the filter's `payload` and `error` texts, in content that the caller may see."""
-    state = record.state
-    if wanted.hides_private and privacy.is_private(state.tenant, state.queue, record.spec):
-        return False
-    if has_task_outside(wanted.token_queues, record.spec):
+    if _is_hidden(wanted, record, privacy):
         return False
     if wanted.error and wanted.error.casefold() not in _error_line(record).casefold():
         return False
     if not wanted.payload:
         return True
-    if record.spec.payload_ref or (wanted.hides_private and privacy.inherits_private_payload(state)):
+    if record.spec.payload_ref or _inherits_hidden_payload(wanted, record, privacy):
         return False
     target = record.spec.target
     payload = msgspec.json.encode(decode_target(target).body) if has_body(target) else record.payload
     return payload_search(wanted.payload).matches(payload)
+
+
+def has_wanted_labels(wanted: JobFilter, record: JobRecord, privacy: ContentPrivacy) -> bool:
+    """Return whether a job has the filter's labels. The label with a payload's details matches only if the caller may see that payload."""
+    if any(record.spec.labels.get(name) != value for name, value in wanted.labels):
+        return False
+    if all(name != DETAILS_LABEL for name, _ in wanted.labels):
+        return True
+    return not _is_hidden(wanted, record, privacy) and not _inherits_hidden_payload(wanted, record, privacy)
+
+
+def _is_hidden(wanted: JobFilter, record: JobRecord, privacy: ContentPrivacy) -> bool:
+    if wanted.hides_private and privacy.is_private(record.state.tenant, record.state.queue, record.spec):
+        return True
+    return has_task_outside(wanted.token_queues, record.spec)
+
+
+def _inherits_hidden_payload(wanted: JobFilter, record: JobRecord, privacy: ContentPrivacy) -> bool:
+    return wanted.hides_private and privacy.inherits_private_payload(record.state)
 
 
 def _error_line(record: JobRecord) -> str:

@@ -45,7 +45,7 @@ from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.jobs.failure_causes import FailureCause
 from wheelsched.services.jobs.job_listing import NO_MATCH, JobScanner, SortKeyRange
-from wheelsched.services.jobs.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
+from wheelsched.services.jobs.job_matching import has_wanted_labels, has_wanted_origin, has_wanted_text, is_upcoming_run
 from wheelsched.services.jobs.privacy import ContentPrivacy, has_task_outside
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
@@ -420,7 +420,7 @@ class JobService:
         record, job_row = self._at(wanted, place) if done_row is None else (self._finished_record(decode_done(done_row)), b"")
         if record is None or not has_wanted_origin(wanted, record.state):
             return None
-        if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
+        if wanted.labels and not has_wanted_labels(wanted, record, self.privacy):
             return None
         if not wanted.upcoming_runs and is_upcoming_run(record):
             return None
