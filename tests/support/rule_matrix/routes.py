@@ -330,3 +330,18 @@ async def cleared_task(cell, jobs):
         await cell.end(await cell.claim(), "fatal_failure")
     for each in flows:
         await cell.client.jobs.clear(each.job_id)
+
+
+@route("POST /v1/jobs/{job_id}:signal")
+async def signalled(cell, jobs):
+    """Let each job start and wait for a signal, and then send those. A job that is behind a waiting one of its key does not start."""
+    waiting = []
+    for job in jobs:
+        await cell.client.jobs.create(cell.queue, **job)
+        if attempt := await cell.try_claim(5):
+            await cell.client.request("POST", f"/v1/attempts/{attempt.lease}:wait", {"name": "go", "timeout_s": 3_600})
+            await cell.client.request("POST", f"/v1/attempts/{attempt.lease}:release", {"delay_s": 1})
+            waiting.append(attempt.job_id)
+    for job_id in waiting:
+        assert (await cell.client.jobs.get(job_id)).waiting_for == "go"
+        await cell.client.jobs.signal(job_id, "go")

@@ -131,6 +131,12 @@ TABLE = {
     "redrive": cells(*_REDRIVE),
     "dead_letter_redrive": cells(*_REDRIVE),
     "bulk_redrive": cells(*_REDRIVE),
+    "signalled": cells(
+        _EVERY_RULE,
+        (f"{CONFLICTS} {REPEATS}", NoMeaning("These are decided when a job is created, and a signal creates none.")),
+        ("start_deadline delay", NoMeaning("These concern the first attempt, which has started.")),
+        ("masked_target", NoMeaning("A callback cannot wait.")),
+    ),
 }
 
 # The options that no rule covers, and why.
