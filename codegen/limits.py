@@ -27,6 +27,11 @@ def files() -> GeneratedFiles:
             "A [blob](../guides/jobs.md#large-payloads)",
             f"{_size(limits.BLOB_BYTES_MAX)}, or {_size(limits.REPLICATED_BLOB_BYTES_MAX)} on a cluster without `blobs.url`",
         ],
+        [
+            "A job's [steps](../guides/steps.md#results-and-checkpoints)",
+            f"Results beyond the checkpoint's first {_size(limits.STEPS_INLINE_BYTES)} become blobs, at most {limits.STEP_BLOBS_MAX:,}. "
+            "The names stay in the checkpoint, which has room for about a thousand short ones.",
+        ],
         ["A request", f"{_size(limits.REQUEST_BYTES_MAX)}, and {_size(limits.HEADER_BYTES_MAX)} of headers"],
         ["A batch request", f"{_size(limits.BATCH_BYTES_MAX)} and {limits.BATCH_ITEMS_MAX:,} items"],
         ["Nesting of JSON", f"{limits.DEPTH_MAX} levels"],

@@ -43,6 +43,8 @@ LIMITS: Final = (
     "PAYLOAD_BYTES_MAX",
     "PROGRESS_BYTES_MAX",
     "RETRY_KEY_PREFIX",
+    "STEP_BLOBS_MAX",
+    "STEPS_INLINE_BYTES",
     "WAIT_S_MAX",
 )
 _PRIMITIVES: Final = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean", "null": "null"}

@@ -35,7 +35,7 @@ def fail(job):
     if how == "retry":
         raise Retry(error=card)
     if how == "unsaved":
-        job.step_blocking(card + "!", lambda: card * 20_000)
+        job.step_blocking((card + "!") * 20_000, lambda: card)
     if how == "result":
         return {card: type(card, (), {})()}
     try:
@@ -60,7 +60,7 @@ async function typescript(job) {
   if (how === "error") BigInt(card);
   if (how === "fatal") throw new FatalError(`declined\\n    at ${card}`);
   if (how === "retry") throw new RetryError(card, { afterS: 0 });
-  if (how === "unsaved") await job.step(`${card}!`, () => card.repeat(20_000));
+  if (how === "unsaved") await job.step(`${card}!`.repeat(20_000), () => card);
   if (how === "result") return { toJSON: () => BigInt(card) };
   if (how === "text") throw card;
   const cause = Object.assign(new Error(`first\\n    at ${card}`), { code: card });

@@ -849,6 +849,7 @@ class Writer:
             self.enter(DATA, c.PurgeFinishedJobs("a", "s", Status.CANCELLED, self._now_ms))
         if self._format > 8:
             self._mark_suspects()
+            self._keep_step_blobs()
 
     def _mark_suspects(self) -> None:
         """End a job's attempts in each way that makes it a suspect. The last one makes it DEAD."""
@@ -893,6 +894,19 @@ class Writer:
         self.enter(DATA, c.ReleaseLease(*self._start(job_id)))
         for _ in range(2):
             self._run(job_id, Outcome.RETRYABLE_FAILURE, 0)
+
+    def _keep_step_blobs(self) -> None:
+        """Store the results of steps as blobs, repeat and replace one, and free them by a new payload and by a discard."""
+        job_id, refs = keyed_job_id("a", "steps"), [f"blob_{self._now_ms:012x}{number:020x}" for number in range(1, 5)]
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+        first = self._start(job_id)
+        self.enter(DATA, *(c.KeepStepBlob(*first, 1, ref, "a") for ref in ("blob_" + "0" * 32, refs[0], refs[0], refs[1])))
+        self.enter(DATA, c.ReleaseLease(*first))
+        second = self._start(job_id)
+        self.enter(DATA, *(c.KeepStepBlob(*lease, 1, refs[2], "a") for lease in (first, second)))
+        self.enter(DATA, c.Complete(*second, Outcome.FATAL_FAILURE, 0), c.Redrive(job_id, "a"), c.UpdateJob(job_id, "a", payload=b"2"))
+        third = self._start(job_id)
+        self.enter(DATA, c.KeepStepBlob(*third, 2, refs[3], "a"), c.Complete(*third, Outcome.FATAL_FAILURE, 0), c.DiscardJob(job_id, "a"))
 
     def _snooze_often(self) -> None:
         """Snooze one job until its oldest history rows are dropped."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import keys
 from wheelsched.model.blobs import NAMED_WITHIN_MS, cannot_be_named, named_by, naming_key, result_blob, uploaded_at_ms
 from wheelsched.model.commands import Reply
 from wheelsched.model.effects import Effect, ResultBlobFreed
-from wheelsched.model.rows import FinishedJobRow
+from wheelsched.model.rows import FinishedJobRow, JobState, StepBlob
 
 
 def keep_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
@@ -27,6 +29,13 @@ def free_result_blob(txn: Transaction, effects: list[Effect], done: FinishedJobR
     if (blob := result_blob(done.result)) is not None:
         txn.delete(keys.META, naming_key(txn.group, blob.ref, done.state.job_id))
         effects.append(ResultBlobFreed(done.state.tenant, blob.ref))
+
+
+def free_step_blobs(txn: Transaction, effects: list[Effect], job: JobState, blobs: Iterable[StepBlob]) -> None:
+    """Delete the rows which record that a job references these results of its steps."""
+    for blob in blobs:
+        txn.delete(keys.META, naming_key(txn.group, blob.ref, job.job_id))
+        effects.append(ResultBlobFreed(job.tenant, blob.ref))
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:

@@ -106,7 +106,7 @@ class ExpiryAdded(msgspec.Struct, frozen=True, gc=False):
 
 
 class ResultBlobFreed(msgspec.Struct, frozen=True, gc=False):
-    """The job whose result was the blob `ref` has been deleted or will run again, so nothing can use that blob any more."""
+    """The blob `ref` was the result of a job or of one of its steps, and nothing can use it any more."""
 
     tenant: str
     ref: str

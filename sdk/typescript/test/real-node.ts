@@ -289,7 +289,8 @@ test("a retry continues a fan-out whose parent has a key", async (t) => {
 
 test("work whose step or checkpoint cannot be saved runs once", async (t) => {
   const charges: unknown[] = [];
-  const charge = (kind: string) => charges.push(kind) && (kind === "not JSON" ? () => {} : "x".repeat(70_000));
+  const charge = (kind: string) =>
+    charges.push(kind) && (kind === "not JSON" ? () => {} : "x".repeat(kind === "acknowledged" ? 70_000 : 2 ** 26));
   start(t, {
     async unsaved(job) {
       if (job.payload.startsWith("snooze")) {

@@ -77,6 +77,7 @@ NOT_SAMPLED = {
     *("POST /v1/cluster/nodes", "DELETE /v1/cluster/nodes/{node}", "POST /v1/cluster/nodes/{node}:drain"),
     *("POST /v1/cluster/groups/{group}:transfer", "POST /v1/blobs", "POST /v1/backups", "POST /v1/hold:release"),
     "POST /v1/claims:abandon",
+    "POST /v1/attempts/{lease_token}/steps",
     "POST /v1/workers:stopped",
     "POST /v1/cluster:promote",
     "POST /v1/cluster:compact",

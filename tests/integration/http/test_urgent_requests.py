@@ -45,7 +45,8 @@ def request_to(route, token, item_count=1):
             {"complete": "completions", "heartbeat": "heartbeats", "acknowledge": "acknowledgements"}[action]: [{"token": token, **body}]
             * item_count
         }
-    return route.method, route.path.replace("{lease_token}", token), json.dumps(body).encode() if route.body else b""
+    query = "?blob=1" if route.path.endswith("/steps") else ""
+    return route.method, route.path.replace("{lease_token}", token) + query, json.dumps(body).encode() if route.body else b""
 
 
 async def status_of(api, method, path, body):
@@ -61,6 +62,7 @@ async def node_with_a_running_job():
         api = open_api(direct.node)
         await call(api.node, "POST", "/v1/jobs", {"queue": "mail"})
         (job,) = (await call(api.node, "POST", "/v1/queues/mail:claim", {"wait_s": 5}))["jobs"]
+        assert await status_of(api, "POST", f"/v1/attempts/{job['lease_token']}/steps?blob=1", b"1") == 200
         yield api, job
     finally:
         await direct.close()
@@ -177,6 +179,8 @@ async def test_an_urgent_request_is_answered_beyond_the_connection_limit(route):
         for path, body in (("/v1/jobs", b'{"queue":"mail"}'), ("/v1/queues/mail:claim", b'{"wait_s":5}')):
             only.request("POST", path, body)
             answer = await only.answer()
+        only.request("POST", f"/v1/attempts/{answer.json['jobs'][0]['lease_token']}/steps?blob=1", b"1")
+        await only.answer()
         assert (await api.call("GET", "/v1/queues")).status == 503
         urgent = await api.call(*request_to(route, answer.json["jobs"][0]["lease_token"]))
         assert (urgent.status, urgent.headers["connection"]) == (200, "close")

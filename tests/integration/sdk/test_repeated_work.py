@@ -82,8 +82,13 @@ async def test_the_next_worker_continues_a_fan_out_that_a_shutdown_has_interrupt
         assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
 
 
+@pytest.fixture
+def small_blobs(monkeypatch):
+    monkeypatch.setattr("wheelsched.client.blobs.BLOB_BYTES_MAX", 65_536)
+
+
 @pytest.mark.parametrize("kind", ["async", "plain", "wrapped"])
-def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind):
+def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind, small_blobs):
     app, charges = App(), []
 
     def charge():
@@ -107,7 +112,7 @@ def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind):
 
 
 @pytest.mark.parametrize("count", [True, False])
-async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(count):
+async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(count, small_blobs):
     async with served() as (server, client, _):
         app, charges = App(server.url, wait_s=0.1), []
 
@@ -125,7 +130,7 @@ async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(coun
         assert charges == [1]
 
 
-async def test_a_shutdown_does_not_repeat_a_step_whose_result_cannot_be_saved():
+async def test_a_shutdown_does_not_repeat_a_step_whose_result_cannot_be_saved(small_blobs):
     async with served() as (server, client, _):
         app, has_charged = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event()
 
@@ -143,7 +148,7 @@ async def test_a_shutdown_does_not_repeat_a_step_whose_result_cannot_be_saved():
         assert job.status == "DEAD" and job.last_error["type"] == "CheckpointNotSaved"
 
 
-def test_a_step_that_raises_or_is_saved_on_a_second_try_is_still_retried(node):
+def test_a_step_that_raises_or_is_saved_on_a_second_try_is_still_retried(node, small_blobs):
     app, calls = App(), []
 
     @app.task("q")
@@ -246,7 +251,7 @@ def test_a_timeout_of_the_handlers_own_is_retried_after_an_acknowledgement(node)
 @pytest.mark.parametrize(
     ("queue", "error_type"), [("unsaved", "CheckpointNotSaved"), ("killed", "CheckpointNotSaved"), ("slow", "worker_lost")]
 )
-async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, error_type):
+async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, error_type, small_blobs):
     app, charges = unsaved_work.app, tmp_path / "charges"
     async with served() as (server, client, _):
         job = await client.jobs.create(queue, str(charges), retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})
@@ -261,7 +266,7 @@ async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, 
 
 
 @pytest.mark.parametrize("queue", ["refused", "recovered"], ids=["failed before its soft timeout", "saved its step on a second try"])
-async def test_a_pool_process_retries_an_attempt_that_repeats_no_such_work(queue):
+async def test_a_pool_process_retries_an_attempt_that_repeats_no_such_work(queue, small_blobs):
     app = unsaved_work.app
     async with served() as (server, client, _):
         job = await client.jobs.create(queue, retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})

@@ -47,7 +47,8 @@ async def test_a_retry_and_a_redrive_skip_the_steps_that_are_done(kind):
         )
 
 
-async def test_concurrent_steps_are_all_saved_and_one_that_is_too_large_is_not():
+async def test_concurrent_steps_are_all_saved_and_one_that_is_too_large_is_not(monkeypatch):
+    monkeypatch.setattr("wheelsched.client.blobs.BLOB_BYTES_MAX", 65_536)
     app = App()
 
     @app.task("q")

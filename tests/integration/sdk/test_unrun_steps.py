@@ -23,7 +23,8 @@ CASES = [
 
 
 @pytest.mark.parametrize("queue", ["thread", "process"])
-async def test_the_error_says_whether_the_step_has_run(queue):
+async def test_the_error_says_whether_the_step_has_run(queue, monkeypatch):
+    monkeypatch.setattr("wheelsched.client.blobs.BLOB_BYTES_MAX", 65_536)
     async with open_test_node(serve=True) as node:
         jobs = [await node.client.jobs.create(queue, steps) for steps, _ in CASES]
         serving = asyncio.create_task(app.serve(url=node.url))

@@ -30,6 +30,7 @@ def values_of(team):
         "payload": [SEARCHED],
         "error": [SEARCHED],
         "recent": [5],
+        "blob": [1],
     }
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -39,6 +39,9 @@ _KINDS: Final = {
 }
 # JSON inside a JSON string has its backslashes doubled, so any number of them introduces an escape.
 _ESCAPE: Final = re.compile(rb"\\+(u[0-9A-Fa-f]{4}|[/bfnrt])?")
+# A stream is searched in parts, which overlap so that a credential may lie across two.
+_SEARCHED_AT_ONCE_BYTES: Final = 64 * 1024
+_OVERLAP_BYTES: Final = 4 * 1024
 
 
 def _unescape(match: re.Match[bytes]) -> bytes:
@@ -82,6 +85,21 @@ def check(node: Node, request: Request, model: Checked) -> None:
                 "secret instead"
             )
             raise CredentialInPayload(detail, errors=({"pointer": pointer, "detail": detail},))
+
+
+async def checked_stream(node: Node, tenant: str, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the pieces of a step's result. Raise `CredentialInPayload` where `check` would if that result were in the checkpoint."""
+    is_enabled, tail = _is_enabled(node, tenant), b""
+    async for piece in pieces:
+        for start in range(0, len(piece) if is_enabled else 0, _SEARCHED_AT_ONCE_BYTES):
+            text = tail + piece[start : start + _SEARCHED_AT_ONCE_BYTES]
+            if kind := find_credential(text):
+                raise CredentialInPayload(
+                    f"the step's result contains {kind}, and this tenant has reject_credentials set; send a reference to the secret instead"
+                )
+            tail = text[-_OVERLAP_BYTES:]
+            await asyncio.sleep(0)
+        yield piece
 
 
 async def masked(node: Node, tenant: str, lines: list[NumberedLine]) -> list[NumberedLine]:

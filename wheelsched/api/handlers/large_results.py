@@ -1,7 +1,7 @@
-"""The handler that completes an attempt with a result of any size, and stores a large one as a blob.
+"""Handlers that store the large result of an attempt or of a step as a blob.
 
-The upload and the completion are one request, so the blob's reference never leaves the cluster. The result can thus be read only through
-its job, under the rules of the job's queue.
+One request uploads a blob and gives it to its job, so the blob's reference never leaves the cluster. The result can thus be read only
+through its job, under the rules of the job's queue.
 """
 
 from __future__ import annotations
@@ -11,19 +11,24 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.api.codec import credential_detection
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import attempts
-from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id
-from wheelsched.core.limits import PAYLOAD_BYTES_MAX
+from wheelsched.core.limits import PAYLOAD_BYTES_MAX, STEP_BLOBS_MAX
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CompletionInfo
-from wheelsched.model.commands import SucceedWithBlob
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import shown
+from wheelsched.model.commands import KeepStepBlob, SucceedWithBlob
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
 from wheelsched.scheduler.running.leases import time_limit_ms
 from wheelsched.services.jobs.lease_access import stale_lease
+from wheelsched.services.result_types import JobRecord
 
 # A failed upload is final this long before the attempt's end, or in its last quarter if that is shorter. The worker then has time to
 # report the success without its result, so that finished work does not run again.
@@ -52,6 +57,46 @@ async def _succeed(node: Node, tenant: str, token: attempts.Token, body: AsyncIt
         raise stale_lease(job.job_id, job.attempt)
     ref, size = await _store(node, job, _joined(head, body))
     return attempts.completed(await node.propose(SucceedWithBlob(*token, ref, size, tenant)))
+
+
+async def upload_step(node: Node, request: Request) -> Response:
+    assert request.pieces is not None
+    try:
+        token, number = attempts.parse_token(request.name), _number_in(request)
+        job = await node.lease_access.job_of(request.tenant, token)
+        if job.status not in LEASED:
+            raise stale_lease(job.job_id, job.attempt)
+        ref, _ = await _store(node, job, credential_detection.checked_stream(node, request.tenant, request.pieces))
+    except WheelschedError:
+        await _discard(request.pieces)
+        raise
+    return attempts.still_running(await node.propose(KeepStepBlob(*token, number, ref, request.tenant)))
+
+
+async def download_step(node: Node, request: Request) -> Response:
+    job_id, attempt, fencing = attempts.parse_token(request.name)
+    if errors := await strict_queues.lease_errors(node, request, {0: (job_id, attempt, fencing)}):  # only changes are checked earlier
+        raise errors[0]
+    record = await node.jobs.read(request.tenant, job_id)
+    if record is None or record.state.status not in LEASED or (record.state.attempt, record.state.fencing) != (attempt, fencing):
+        raise stale_lease(job_id, attempt)
+    return Response(200, b"", payload_ref=step_ref(record, request))
+
+
+def step_ref(record: JobRecord, request: Request) -> str:
+    """Return the reference of the job's blob that the request names."""
+    number = _number_in(request)
+    for blob in record.spec.attempt_data.step_blobs:
+        if blob.number == number:
+            return blob.ref
+    raise NotFound(f"{format_job_id(record.state.job_id)} has no step whose result is blob {number}")
+
+
+def _number_in(request: Request) -> int:
+    (text,) = request.query.get("blob", ("",))
+    if not (text.isascii() and text.isdigit() and len(text) <= len(str(STEP_BLOBS_MAX)) and 1 <= int(text) <= STEP_BLOBS_MAX):
+        raise invalid("?blob", f"blob {shown(text)} must be an integer from 1 to {STEP_BLOBS_MAX}")
+    return int(text)
 
 
 async def _store(node: Node, job: JobState, result: AsyncIterator[bytes]) -> tuple[str, int]:

@@ -120,6 +120,7 @@ JOB_BYTES: Final = 8 * 1024
 # A full claim fits into one response at the default payload limit. With checkpoints or a higher limit, `split_to_fit` divides it.
 assert CLAIM_JOBS_MAX * (PAYLOAD_BYTES_DEFAULT + JOB_BYTES) <= ANSWER_BYTES_MAX
 _WAIT_BYTES: Final = 32  # a wait's times and framing
+_STEP_BLOB_BYTES: Final = 52  # an encoded `StepBlob`
 
 
 def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[ClaimedJob]]:
@@ -129,6 +130,7 @@ def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[Claimed
         size += JOB_BYTES + len(job.payload) + len(job.spec.target) + len(job.spec.attempt_data.checkpoint)
         for wait in job.spec.attempt_data.waits:
             size += _WAIT_BYTES + len(wait.name.encode()) + len(wait.value)
+        size += _STEP_BLOB_BYTES * len(job.spec.attempt_data.step_blobs)
         if size > ANSWER_BYTES_MAX and position:
             return jobs[:position], jobs[position:]
     return jobs, []

@@ -1,4 +1,4 @@
-"""Deletes a large result from the nodes' own disks as soon as its job has gone.
+"""Deletes the large result of a job or a step from the nodes' own disks as soon as its job has gone.
 
 Unlike an upload, a result can never be attached to another job, so it need not wait for the daily sweep. That sweep still finds whatever
 a leader has not deleted here, for example because it stopped.

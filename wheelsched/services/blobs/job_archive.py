@@ -153,12 +153,13 @@ class ArchivingPurger(JobPurger):
         self._over_since_ms = min(self._over_since_ms, over_since_ms)
 
     async def _copy_blobs(self, group: int, state: JobState, day: str) -> dict[str, str]:
-        """Copy a job's payload and result to the archive if they are blobs, and return the names of the copies."""
+        """Copy the blobs of a job's payload, result and steps to the archive, and return the names of the copies."""
         row = self._store.get(keys.DONE, done_key_of(group, state))
         assert row is not None  # the job's line has just been read
         done, copies = decode_done(row), {}
-        result = result_blob(done.result)
-        refs = {"payload": decode_spec(split_job(done.job)[0]).payload_ref, "result": result.ref if result else ""}
+        spec, result = decode_spec(split_job(done.job)[0]), result_blob(done.result)
+        refs = {"payload": spec.payload_ref, "result": result.ref if result else ""}
+        refs |= {f"step-{blob.number}": blob.ref for blob in spec.attempt_data.step_blobs}
         for part, ref in refs.items():
             if not ref:
                 continue

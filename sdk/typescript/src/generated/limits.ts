@@ -20,4 +20,6 @@ export const PAYLOAD_BYTES_DEFAULT = 65536;
 export const PAYLOAD_BYTES_MAX = 262144;
 export const PROGRESS_BYTES_MAX = 4096;
 export const RETRY_KEY_PREFIX = "wheelsched-retry:";
+export const STEPS_INLINE_BYTES = 8192;
+export const STEP_BLOBS_MAX = 2000;
 export const WAIT_S_MAX = 60;

@@ -11,6 +11,7 @@ import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
 import { Refusals } from "./refusals.js";
 import { withHarmlessStop } from "./rejections.js";
+import type { StepBlobs } from "./step-blobs.js";
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown>
@@ -42,7 +43,7 @@ export interface ActiveJob<Payload = unknown>
    * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
    *
    * The result always makes the trip through JSON, so that every attempt sees the same. A part that JSON cannot keep, such as a `Set`,
-   * throws when it is used. A step runs again if the worker dies before it is saved. If the result is too large to be saved, this throws,
+   * throws when it is used. A step runs again if the worker dies before it is saved. If the result is too large even for a blob, this throws,
    * and a failure of the attempt then makes the job DEAD, because a retry would call `run` again.
    *
    * No step starts once the grace period is over or the handler's signal is aborted. This then throws `StoppedError`, and the attempt
@@ -73,6 +74,7 @@ export interface JobServices {
   store(token: string, checkpoint?: string): Promise<void>;
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
+  stepBlobs(token: string): StepBlobs;
   runStep(token: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
   runSave(token: string, checkpoints: Checkpoints, state: unknown): Promise<void>;
   warn(token: string, problem: string): void;
@@ -88,7 +90,14 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
   let checkpoints: Checkpoints | undefined;
   /** Runs `action`, and then shows the checkpoint that it has saved. */
   async function withCheckpoints<Result>(action: (own: Checkpoints) => Promise<Result>): Promise<Result> {
-    checkpoints ??= services.keep(leaseToken, new Checkpoints(claimed.checkpoint, (json) => services.store(leaseToken, json)));
+    checkpoints ??= services.keep(
+      leaseToken,
+      new Checkpoints(
+        claimed.checkpoint,
+        (json) => services.store(leaseToken, json),
+        () => services.stepBlobs(leaseToken),
+      ),
+    );
     try {
       const result = await action(checkpoints);
       fields.checkpoint = checkpoints.value;

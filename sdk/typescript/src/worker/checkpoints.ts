@@ -1,16 +1,25 @@
 /** The checkpoint of a running attempt, and the steps that are recorded in it as `{"steps": {name: result}}`, as in the Python SDK. */
 
+import { PAYLOAD_BYTES_DEFAULT, STEP_BLOBS_MAX, STEPS_INLINE_BYTES } from "../generated/limits.js";
 import { parse, stringify } from "../json.js";
 import { StoppedError } from "./outcomes.js";
+import { BLOB_LOSS, blobNumber, type StepBlobs } from "./step-blobs.js";
 import { encodeStepResult, type Loss, stepResult } from "./step-results.js";
 
 type Steps = Record<string, unknown>;
 type Losses = Record<string, Loss>;
 
+// What a blob's placeholder and loss take in the checkpoint, beside a second copy of the step's name. A smaller result always stays there.
+const PLACEHOLDER_BYTES = 64;
+// While blobs cannot be stored, results stay in the checkpoint up to this size. The rest is kept for the names of later steps.
+const FALLBACK_BYTES = PAYLOAD_BYTES_DEFAULT / 2;
+
 export class Checkpoints {
   /** The checkpoint's JSON, as the node has it. */
   #saved: string;
   readonly #send: (json: string) => Promise<void>;
+  readonly #blobs: () => StepBlobs;
+  readonly #freeNumbers: Iterator<number, undefined>;
   readonly #stepNames = new Set<string>();
   /** The steps that have run, but whose results could not be saved. */
   readonly unsavedSteps = new Set<string>();
@@ -18,8 +27,10 @@ export class Checkpoints {
   hasUnsavedState = false;
   #lastSave: Promise<unknown> = Promise.resolve();
 
-  constructor(checkpoint: unknown, send: (json: string) => Promise<void>) {
+  constructor(checkpoint: unknown, send: (json: string) => Promise<void>, blobs: () => StepBlobs) {
     this.#saved = stringify(checkpoint ?? null);
+    this.#blobs = blobs;
+    this.#freeNumbers = freeBlobNumbers(this.#saved);
     this.#send = send;
   }
 
@@ -62,8 +73,10 @@ export class Checkpoints {
     // The handler may have copied the checkpoint before this attempt's latest steps. Only an empty object clears them.
     const recent = Object.keys(given).length > 0 ? Object.entries(saved).filter(([name]) => this.#stepNames.has(name)) : [];
     const steps = { ...Object.fromEntries(recent), ...given };
-    const losses = Object.entries(this.#stateWithSteps().step_losses ?? {}).filter(([name]) => Object.hasOwn(steps, name));
-    const { step_losses: _, ...own } = state;
+    // It may also bring back steps that it has cleared, whose results mean nothing without their losses.
+    const { step_losses: givenLosses, ...own } = state;
+    const known = { ...(isObject(givenLosses) && givenLosses), ...this.#stateWithSteps().step_losses };
+    const losses = Object.entries(known).filter(([name]) => Object.hasOwn(steps, name));
     return stringify({ ...own, steps, ...(losses.length > 0 && { step_losses: Object.fromEntries(losses) }) });
   }
 
@@ -76,7 +89,7 @@ export class Checkpoints {
     this.#stepNames.add(name);
     try {
       const { steps, step_losses: losses } = this.#stateWithSteps();
-      if (Object.hasOwn(steps, name)) return stepResult(name, steps[name], losses?.[name]);
+      if (Object.hasOwn(steps, name)) return await this.#readStep(name, steps[name], losses?.[name]);
       return await run((returned) => this.#saveStep(name, returned));
     } catch (error) {
       this.#stepNames.delete(name);
@@ -84,13 +97,33 @@ export class Checkpoints {
     }
   }
 
+  async #readStep(name: string, value: unknown, loss: Loss | undefined): Promise<unknown> {
+    const blob = blobNumber(value, loss);
+    if (blob === undefined) return stepResult(name, value, loss);
+    const stored = await this.#blobs().download(blob);
+    return stepResult(name, stored.result, stored.loss ?? undefined);
+  }
+
+  /** Stores a result as a blob if it would make the checkpoint large, and returns that blob's number. */
+  async #storeIfLarge(name: string, value: unknown, loss: Loss | undefined): Promise<number | undefined> {
+    const [result, lost] = [stringify(value), stringify(loss ?? null)];
+    const size = Buffer.byteLength(result) + (loss ? Buffer.byteLength(lost) : 0);
+    const total = Buffer.byteLength(this.#saved) + size;
+    if (total <= STEPS_INLINE_BYTES || size <= Buffer.byteLength(stringify(name)) + PLACEHOLDER_BYTES) return undefined;
+    const blob = this.#freeNumbers.next().value;
+    const isStored = blob && (await this.#blobs().upload(blob, `{"result":${result},"loss":${lost}}`, total <= FALLBACK_BYTES));
+    return isStored ? blob : undefined;
+  }
+
   async #saveStep(name: string, returned: unknown): Promise<unknown> {
     try {
       const { value, loss } = encodeStepResult(returned);
-      await this.#saveInOrder(() => {
+      await this.#saveInOrder(async () => {
+        const blob = await this.#storeIfLarge(name, value, loss);
+        const [kept, lost] = blob === undefined ? [value, loss] : [{ blob }, BLOB_LOSS];
         const state = this.#stateWithSteps();
-        const losses = loss && { step_losses: { ...state.step_losses, [name]: loss } };
-        return stringify({ ...state, steps: { ...state.steps, [name]: value }, ...losses });
+        const losses = lost && { step_losses: { ...state.step_losses, [name]: lost } };
+        return stringify({ ...state, steps: { ...state.steps, [name]: kept }, ...losses });
       });
       this.unsavedSteps.delete(name);
       return stepResult(name, value, loss);
@@ -101,9 +134,9 @@ export class Checkpoints {
   }
 
   /** Saves what `build` returns once the earlier saves have ended, so that an older checkpoint never replaces a newer one. */
-  #saveInOrder(build: () => string): Promise<void> {
+  #saveInOrder(build: () => string | Promise<string>): Promise<void> {
     const saving = this.#lastSave.then(async () => {
-      const json = build();
+      const json = await build();
       await this.#send(json);
       this.#saved = json;
     });
@@ -119,6 +152,13 @@ export class Checkpoints {
     }
     return { ...state, steps };
   }
+}
+
+/** Yields the numbers that the claim's checkpoint does not use. The lowest come first, so that unused blobs are replaced. */
+function* freeBlobNumbers(claimed: string): Generator<number, undefined> {
+  const { steps, step_losses: losses } = (parse(claimed) ?? {}) as { steps?: Steps; step_losses?: Losses };
+  const used = new Set(Object.entries(losses ?? {}).map(([name, loss]) => blobNumber(steps?.[name], loss)));
+  for (let blob = 1; blob <= STEP_BLOBS_MAX; blob++) if (!used.has(blob)) yield blob;
 }
 
 function isObject(value: unknown): value is Record<string, unknown> {
