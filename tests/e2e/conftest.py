@@ -14,7 +14,7 @@ from http_calls import Http
 
 from tests.harness.process import MakeNode, NodeProcess
 
-pytest.register_assert_rewrite("page_effects")
+pytest.register_assert_rewrite("own_node_machine", "page_effects")
 
 
 @pytest.fixture

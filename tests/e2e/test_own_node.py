@@ -6,40 +6,26 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 from http_calls import wait_until
+from own_node_machine import PATIENCE_S, TASKS, WORKER, Machine, echo, wait_gone
 
 from sdk.python.sources import sdk_files
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.pages import ROOT
 from wheelsched.client import AsyncClient, Client
-from wheelsched.client.node_socket import is_listening
 from wheelsched.core.errors import Unauthenticated
 from wheelsched.worker.host import system
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
-PATIENCE_S = 120
-WORKER = ("-m", "wheelsched.worker", "tasks:app")
-TASKS = """
-import os, pathlib, time
-from wheelsched.client import Client
-from wheelsched.worker import App
-
-app = App(lease_s=120, grace_s=120, max_jobs=int(os.environ.get("MAX_JOBS", 1000)))
-
-@app.task("echo")
-def echo(job):
-    return job.payload
-
-@app.task("held")
-def held(job):
-    pathlib.Path("started").touch()
-    while not os.path.exists("release"):
-        time.sleep(0.02)
-    with Client() as client:
-        return client.jobs.create("later", 1).job_id
+HANG_ONCE = """
+import os, signal
+if os.path.exists("hang"):
+    os.remove("hang")
+    os.kill(os.getpid(), signal.SIGSTOP)
 """
 # The relay writes between a transaction's read and its write, if SQLite lets it.
 READ_THEN_WRITE = """
@@ -59,61 +45,10 @@ with transaction.atomic():
 """
 
 
-class Machine:
-    """Runs programs in one folder, each in a process group of its own."""
-
-    def __init__(self, folder):
-        self.folder = folder
-        self.data_dir = folder / "jobs"
-        self.processes = []
-        (folder / "tasks.py").write_text(TASKS)
-
-    def start(self, *arguments, **variables):
-        environment = {name: value for name, value in os.environ.items() if name != "WHEELSCHED_URL"} | variables
-        log = self.folder / f"log-{len(self.processes)}"
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                [sys.executable, *arguments], cwd=self.folder, env=environment, stdout=output, stderr=output, start_new_session=True
-            )
-        process.log = log
-        self.processes.append(process)
-        return process
-
-    def start_worker(self, *options, **variables):
-        return self.start(*WORKER, "--data-dir", str(self.data_dir), *options, **variables)
-
-    def run(self, *arguments, code=0, **variables):
-        process = self.start(*arguments, **variables)
-        assert process.wait(PATIENCE_S) == code, process.log.read_text()
-        return process.log.read_text()
-
-    def wait_for(self, process, text, count=1):
-        wait_until(lambda: process.poll() is not None or process.log.read_text().count(text) >= count, timeout_s=PATIENCE_S)
-        assert process.poll() is None, process.log.read_text()
-
-    def node(self):
-        wait_until(lambda: is_listening(str(self.data_dir)), timeout_s=PATIENCE_S)
-        return system.identify(int((self.data_dir / ".worker/lock").read_text()))
-
-    def client(self):
-        return Client(data_dir=self.data_dir, enqueue_timeout_s=PATIENCE_S)
-
-
 @pytest.fixture
 def machine(tmp_path):
-    machine = Machine(tmp_path)
-    yield machine
-    system.send_signal(system.process_tree(each.pid for each in machine.processes if each.poll() is None), signal.SIGKILL)
-    for process in machine.processes:
-        process.wait()
-
-
-def wait_gone(process):
-    wait_until(lambda: not system.is_running(process), timeout_s=PATIENCE_S)
-
-
-def echo(client, value):
-    return client.jobs.wait(client.jobs.create("echo", value), timeout_s=PATIENCE_S).result
+    with closing(Machine(tmp_path)) as machine:
+        yield machine
 
 
 def test_jobs_and_a_producer_survive_the_death_of_the_node_and_of_each_worker(machine):
@@ -149,7 +84,9 @@ def test_jobs_and_a_producer_survive_the_death_of_the_node_and_of_each_worker(ma
 def test_a_node_that_hangs_is_killed_and_restarted(machine):
     impatient = "from wheelsched.worker import own_node\nown_node._PROBE_S, own_node._FAILED_PROBES_MAX = 0.5, 4\n"
     (machine.folder / "tasks.py").write_text(TASKS + impatient)
-    worker = machine.start_worker()
+    (machine.folder / "hooks").mkdir()
+    (machine.folder / "hooks/sitecustomize.py").write_text(HANG_ONCE)
+    worker = machine.start_worker(PYTHONPATH=str(machine.folder / "hooks"))
     machine.wait_for(worker, "worker_started")
     with machine.client() as client:
         kept = client.jobs.create("later", 1)
@@ -157,6 +94,14 @@ def test_a_node_that_hangs_is_killed_and_restarted(machine):
         machine.wait_for(worker, "node_frozen")
         wait_gone(node)
         assert echo(client, "again") == "again" and client.jobs.get(kept.job_id).payload == 1
+
+        # The next node stops itself before it listens.
+        (machine.folder / "hang").touch()
+        frozen_count = worker.log.read_text().count("node_frozen")
+        os.kill(machine.node().pid, signal.SIGKILL)
+        machine.wait_for(worker, "node_frozen", count=frozen_count + 1)
+        assert echo(client, "once more") == "once more"
+        assert "waiting_for_node" in worker.log.read_text() and not (machine.folder / "hang").exists()
 
 
 async def test_the_node_is_private_stops_last_and_its_directory_grows_into_a_cluster(machine):

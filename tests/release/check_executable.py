@@ -309,6 +309,28 @@ def test_as_process_1_exec_reaps_orphans_and_passes_on_none_of_the_executable_s_
     assert worker.wait(120) == 0
 
 
+def test_commands_enqueue_and_read_while_the_worker_of_a_data_directory_is_down(machine):
+    def start_worker():
+        count = machine.log.read_text().count("worker_started")
+        worker = machine.start("exec mail --data-dir /data/jobs -- /usr/bin/env")
+        wait_until(lambda: machine.log.read_text().count("worker_started") > count, timeout_s=120)
+        return worker
+
+    install_shell(machine)
+    machine.log.touch()
+    machine.stop([start_worker()], signal.SIGTERM)
+    job_id = json.loads(machine.run("jobs create mail --data-dir /data/jobs --json"))["job_id"]
+    assert not machine.pids()
+    assert json.loads(machine.run(f"jobs get {job_id} --data-dir /data/jobs --json"))["status"] == "QUEUED"
+
+    # This command's stand-in leaves for the worker, and the command goes on with the worker's node.
+    waiting = machine.start(f"jobs wait {job_id} --data-dir /data/jobs")
+    wait_until(lambda: len(machine.pids()) > 1, timeout_s=120)
+    worker = start_worker()
+    assert waiting.wait(120) == 0, machine.log.read_text()
+    machine.stop([worker], signal.SIGTERM)
+
+
 SYSTEM_PROGRAMS = """set -e
 PATH=/usr/bin:/bin
 curl --version

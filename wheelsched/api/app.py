@@ -24,7 +24,7 @@ from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.forwarding import RequestForwarder
-from wheelsched.api.handlers import admin, attempts, blobs, create_jobs
+from wheelsched.api.handlers import admin, attempts, blobs, claims, create_jobs
 from wheelsched.api.handlers.audit import author_of
 from wheelsched.api.handlers.create_jobs import SingleCreate
 from wheelsched.api.origin_policy import OriginPolicy
@@ -380,6 +380,14 @@ def is_urgent(method: str, target: str) -> bool:
     """Return whether a request is a health probe, a heartbeat or a completion. These are served even beyond the connection limit."""
     try:
         return _route(method, target.partition("?")[0])[1].lane is not RequestCategory.WORK
+    except WheelschedError:
+        return False
+
+
+def is_claim(method: str, target: str) -> bool:
+    """Return whether a request is a worker's claim."""
+    try:
+        return _route(method, target.partition("?")[0])[1].handler in (claims.claim_queue, claims.claim_queues)
     except WheelschedError:
         return False
 

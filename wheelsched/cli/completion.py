@@ -73,8 +73,7 @@ class _Name(click.types.StringParamType):
     def _ask(self, options: dict[str, Any], prefix: str) -> list[str]:
         with suppress(Exception):  # an error message would appear in the middle of the user's command line
             access: Any = {name: options[name] for name in AccessOptions.__annotations__ if options.get(name)}
-            page = NodeConnection(choose_url(options.get("url"), options.get("data_dir")), access, retries=0).get(
-                f"/v1/{self._listing}", {"prefix": prefix or None}
-            )
+            url = choose_url(options.get("url"), options.get("data_dir"))
+            page = NodeConnection(url, access, retries=0, waits_for_node=False).get(f"/v1/{self._listing}", {"prefix": prefix or None})
             return [item["name"] for item in page[self._listing]]
         return []

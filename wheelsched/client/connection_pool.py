@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable
 from typing import Any, Final, Generic, TypeVar
 
+from wheelsched.client import stand_in
 from wheelsched.client.http1 import RequestWriter, ResponseReader
 from wheelsched.client.transport import Exchanged, Request, Transport, Unreachable, reason_of, unanswered
 from wheelsched.core.data_dirs import describe_connect_error
@@ -73,7 +75,7 @@ class ConnectionPool(Transport, Generic[C, L]):
         head = self._writers[address.url].head(request)
         if (connection := _take_usable(idle, self._now_s())) is None:
             try:
-                connection = await self._connect(address, request, limit)
+                connection = await self._connect_when_up(address, request, limit)
             except (OSError, UnicodeError) as error:  # An invalid host name raises UnicodeError.
                 if address.data_dir is not None:
                     raise Unreachable(describe_connect_error(address.data_dir, error)) from error
@@ -98,6 +100,24 @@ class ConnectionPool(Transport, Generic[C, L]):
             else:
                 connection.close()
         return response
+
+    async def _connect_when_up(self, address: NodeEndpoint, request: Request, limit: L) -> C:
+        """Open a connection. Wait, within the request's timeout, for a data directory's node that is on its way."""
+        until_s = min(time.monotonic() + request.timeout_s, request.until_s)
+        pauses_left = request.timeout_s / stand_in.POLL_S  # An application's tests may have frozen the clock.
+        while True:
+            try:
+                return await self._connect(address, request, limit)
+            except (FileNotFoundError, ConnectionRefusedError):
+                if address.data_dir is None or self._closed or not self._expect_node(address.data_dir):
+                    raise
+                if pauses_left < 1 or time.monotonic() + stand_in.POLL_S >= until_s:
+                    raise
+            pauses_left -= 1
+            await self.pause(stand_in.POLL_S)
+
+    def _expect_node(self, data_dir: str) -> bool:
+        return stand_in.expect_node(data_dir)
 
     def _no_response(self, address: NodeEndpoint, request: Request, error: OSError) -> Exception:
         """Return the exception for a request that failed after it had a connection."""

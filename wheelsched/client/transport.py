@@ -105,6 +105,10 @@ class Unreachable(Unavailable):
     """The client could not connect to any node, so nothing was accepted."""
 
 
+class NodeFailed(Unreachable):
+    """The node of a data directory cannot start, so a retry is useless."""
+
+
 class PoolExhausted(Unreachable):
     """The request was not sent, because other requests held all of the client's connections."""
 
@@ -452,7 +456,7 @@ def is_repeatable(result: object, repeat: Repeat) -> bool:
     if isinstance(error, QuotaExceeded):
         return error.quota != "max_due_per_minute"  # A full minute does not get more room.
     if isinstance(error, Unavailable):
-        return True
+        return not isinstance(error, NodeFailed)
     return isinstance(error, OutcomeUnknown) and repeat is Repeat.ALWAYS
 
 

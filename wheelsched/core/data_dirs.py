@@ -23,8 +23,13 @@ SOCKET_FILE: Final = f"{PRIVATE_FOLDER}/socket"
 TOKEN_FILE: Final = f"{PRIVATE_FOLDER}/token"
 CONSOLE_URL_FILE: Final = f"{PRIVATE_FOLDER}/url"
 LOCK_FILE: Final = f"{PRIVATE_FOLDER}/lock"  # The node locks it, and writes its pid there.
-# The exit code of a node that has found the lock taken.
-EXIT_NOT_NEEDED: Final = 3
+WORKERS_FILE: Final = f"{PRIVATE_FOLDER}/workers"  # Each Python worker locks one byte of it.
+SETTINGS_FILE: Final = f"{PRIVATE_FOLDER}/settings"  # See `recorded_settings.py`.
+STAND_IN_LOG_FILE: Final = f"{PRIVATE_FOLDER}/log"
+DATABASE_FOLDER: Final = "db"
+NODE_MODULE: Final = "wheelsched.cli.processes.own_node"
+# A stand-in gets this word instead of a log level, and writes it after its pid in the lock.
+STAND_IN: Final = "stand-in"
 # The signal with which a worker stops its node. A service manager may send SIGTERM to both, while running jobs still need the node.
 NODE_STOP_SIGNAL: Final = "SIGUSR1"
 # How long a node may take to stop before it is killed. It gives callbacks in flight 30 s.
@@ -32,7 +37,7 @@ NODE_STOP_S: Final = 60.0
 
 _SCHEME: Final = "data-dir:"
 _SOCKET_PATH_BYTES_MAX: Final = 103  # the limit on macOS; Linux allows 107
-_MARKERS: Final = (PRIVATE_FOLDER, "wheelsched.pid", "db/CURRENT")
+_MARKERS: Final = (PRIVATE_FOLDER, "wheelsched.pid", f"{DATABASE_FOLDER}/CURRENT")
 
 
 def url_of_data_dir(given: str | os.PathLike[str]) -> str:

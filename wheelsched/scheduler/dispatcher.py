@@ -254,6 +254,7 @@ class Dispatcher:
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = QueueWaitInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
+        self.skip_listeners: list[Callable[[OccurrencesSkipped], None]] = []
         self.timetable = OccurrenceCalculator(store, zones, group_count=group_count)
         self.occurrences = OccurrenceLoop(
             store,
@@ -538,6 +539,8 @@ class Dispatcher:
                     self.drop_queue(effect.tenant, effect.queue)
                 case OccurrencesSkipped():
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
+                    for listener in self.skip_listeners:
+                        listener(effect)
                 case MissedRunCreated():
                     self._metrics.catch_up_runs += 1
                 case OverlapCancelDeferred():

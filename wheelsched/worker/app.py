@@ -42,7 +42,7 @@ from wheelsched.worker.framework_defaults import FrameworkDefaults
 from wheelsched.worker.host import system
 from wheelsched.worker.host.async_methods import on_call
 from wheelsched.worker.host.default_executor import DefaultExecutor
-from wheelsched.worker.own_node import running_own_node
+from wheelsched.worker.own_node import note_app_address, running_own_node
 from wheelsched.worker.running.lanes import lanes_of
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.running.settings import Limits, WorkerSettings
@@ -136,6 +136,7 @@ class App(LoadableApp):
         self._names_url, self._names_codec, self._job_logs = (base_url, data_dir) != (None, None), codec is not UNSET, job_logs
         codec = None if codec is UNSET else codec
         base_url = urls_of(base_url, data_dir)  # This masks any password.
+        note_app_address(base_url)
         check_access_names(App, access)
         enqueue_timeout_s = None if enqueue_timeout_s is None else checked_enqueue_timeout(enqueue_timeout_s)
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)

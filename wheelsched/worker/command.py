@@ -11,15 +11,17 @@ import asyncio
 import os
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from wheelsched import tracing
-from wheelsched.client import AsyncClient, Client
+from wheelsched.client import AsyncClient, Client, stand_in
 from wheelsched.client.transport import urls_of
-from wheelsched.core.data_dirs import DATA_DIR_VARIABLE, data_dir_of
+from wheelsched.core.data_dir_locks import is_worker
+from wheelsched.core.data_dirs import DATA_DIR_VARIABLE, data_dir_of, url_of_data_dir
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.urls import URL_VARIABLE
@@ -32,7 +34,7 @@ from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.outbox_option import is_import_name, load_outboxes
-from wheelsched.worker.own_node import describe_own_node, running_own_node
+from wheelsched.worker.own_node import app_data_dirs, describe_own_node, running_own_node
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.throttle import take_inherited_slots
 from wheelsched.worker.tasks.queue_settings import sync_settings
@@ -64,6 +66,11 @@ def run_worker(application: str | App | None, options: WorkerOptions, *, say: Ca
         options: With `reload`, this process only supervises, and runs its own command line again in a child.
         say: Receives the sentences that are meant for a person. The default prints them.
     """
+    with ExitStack() as nodes:
+        return _run_worker(application, options, say, nodes)
+
+
+def _run_worker(application: str | App | None, options: WorkerOptions, say: Callable[[str], object] | None, nodes: ExitStack) -> Summary:
     inherited_slots = take_inherited_slots()
     command = Command()
     use_utf8_output()
@@ -98,7 +105,8 @@ def run_worker(application: str | App | None, options: WorkerOptions, *, say: Ca
     elif data_dir := os.environ.get(DATA_DIR_VARIABLE):  # They may run in another directory.
         os.environ[DATA_DIR_VARIABLE] = os.path.abspath(os.path.expanduser(data_dir))
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
-    app = _load(application) if isinstance(application, str) else application
+    with stand_in.preferring(partial(_start_node_if_own, options, nodes)):
+        app = _load(application) if isinstance(application, str) else application
     app._restart_command = command
     app._throttle.inherited_slots = inherited_slots
     logs.after_import()
@@ -128,6 +136,15 @@ def run_worker(application: str | App | None, options: WorkerOptions, *, say: Ca
 def own_node_for(options: WorkerOptions, urls: Sequence[str]) -> AbstractContextManager[None]:
     """Return a context that keeps a node running if `urls` stand for a data directory. The node logs as the worker does."""
     return running_own_node(urls, log_level=options.log_level, log_format=options.log_format)
+
+
+def _start_node_if_own(options: WorkerOptions, nodes: ExitStack, data_dir: str) -> None:
+    """Start the worker's node for a request that its module makes during the import, unless that is for some other directory."""
+    own_dirs: Iterable[str | None] = app_data_dirs or [os.environ.get(DATA_DIR_VARIABLE)]
+    if options.url is not None:
+        own_dirs = [data_dir_of([options.url])]
+    if os.path.realpath(data_dir) in map(os.path.realpath, filter(None, own_dirs)) and not is_worker(data_dir):
+        nodes.enter_context(own_node_for(options, [url_of_data_dir(data_dir)]))
 
 
 def _export_address(url: str) -> None:

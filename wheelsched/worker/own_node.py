@@ -2,12 +2,13 @@
 
 Every worker on the directory watches the node's lock, and starts a node as its child when the lock is free. If two do so at once, the
 child that does not get the lock exits. A node ends with the worker that started it, and another worker then starts the next.
-A worker kills its own child if that hangs.
+A worker kills its own child if that hangs. It also holds a lock of its own, which makes a stand-in (`client/stand_in.py`) leave.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import shlex
 import signal
 import subprocess
@@ -22,20 +23,24 @@ from typing import Final
 
 import structlog
 
+from wheelsched.client import stand_in
 from wheelsched.client.node_socket import is_listening, is_silent
+from wheelsched.core.data_dir_locks import has_node, is_worker, worker_pid_by_dir
 from wheelsched.core.data_dirs import (
     DATA_DIR_VARIABLE,
-    EXIT_NOT_NEEDED,
     LOCK_FILE,
+    NODE_MODULE,
     NODE_STOP_S,
     NODE_STOP_SIGNAL,
     PRIVATE_FOLDER,
+    STAND_IN,
     TOKEN_FILE,
+    WORKERS_FILE,
     data_dir_of,
     read_console_url,
 )
 from wheelsched.core.disk_support import describe_missing_rocksdict, has_rocksdict
-from wheelsched.core.platforms import lock_nowait, sync_directory
+from wheelsched.core.platforms import sync_directory
 from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
 
@@ -44,12 +49,16 @@ log = structlog.get_logger("wheelsched.worker")
 _POLL_S: Final = 0.25
 _QUICK_POLL_S: Final = 0.02
 _RESTART_DELAY_S_MAX: Final = 10.0
-_SLOW_START_S: Final = 15.0
 # A node is killed after 30 s of silence, as under systemd. Probes are counted, so that a suspension of the machine is not blamed on it.
 _PROBE_S: Final = 5.0
 _FAILED_PROBES_MAX: Final = 6
+_PROBES_PER_WARNING: Final = 3
+# A starting node that uses less of a core than this is stuck. One that only watches its parent uses about a tenth of that.
+_BUSY_SHARE_MIN: Final = 0.01
+_STAND_IN_LINES_MAX: Final = 100
 
-_supervised: Final[set[str]] = set()
+# The real paths of the directories that this process's apps name. The worker command needs them before the import has finished.
+app_data_dirs: Final[set[str]] = set()
 
 
 @contextmanager
@@ -58,7 +67,7 @@ def running_own_node(urls: Sequence[str], *, log_level: str | None = None, log_f
 
     An inner block for the same directory does nothing.
     """
-    if (data_dir := data_dir_of(urls)) is None or data_dir in _supervised:
+    if (data_dir := data_dir_of(urls)) is None or is_worker(data_dir):
         yield
         return
     if find_spec("wheelsched.cli") is None:
@@ -74,13 +83,22 @@ def running_own_node(urls: Sequence[str], *, log_level: str | None = None, log_f
     _prepare(Path(data_dir))
     # The node's routine messages would bury the worker's.
     supervisor = _NodeSupervisor(data_dir, [log_level if log_level in ("debug", "error") else "warning", log_format])
-    _supervised.add(data_dir)
+    real_path = os.path.realpath(data_dir)
+    worker_pid_by_dir[real_path] = os.getpid()
     try:
         supervisor.start()
         yield
     finally:
-        _supervised.discard(data_dir)
-        supervisor.stop()
+        try:
+            supervisor.stop()
+        finally:
+            del worker_pid_by_dir[real_path]
+
+
+def note_app_address(urls: Sequence[str]) -> None:
+    """Remember the data directory of a new `App`, if it has one."""
+    if (data_dir := data_dir_of(urls)) is not None:
+        app_data_dirs.add(os.path.realpath(data_dir))
 
 
 def describe_own_node(urls: Sequence[str]) -> list[str]:
@@ -116,27 +134,30 @@ class _NodeSupervisor:
 
     def __init__(self, data_dir: str, arguments: Sequence[str]) -> None:
         self._data_dir = data_dir
-        self._command = [sys.executable, "-P", "-m", "wheelsched.cli.processes.own_node", data_dir, str(os.getpid()), *arguments]
+        self._command = [sys.executable, "-P", "-m", NODE_MODULE, data_dir, str(os.getpid()), *arguments]
         # A service manager's notifications are the worker's.
         self._environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._stopping = threading.Event()
         self._probed_at_s = time.monotonic()
-        self._failed_probe_count = 0
+        self._failed_probe_count = self._probe_count_without_node = 0
+        self._cpu_time_s = 0.0
         self._thread = threading.Thread(target=self._watch, name="wheelsched node watch", daemon=True)
         owner = Path(data_dir, LOCK_FILE).read_text(encoding="ascii").strip()
-        self._pid = int(owner) if owner.isdecimal() and not self._is_lock_free() and int(owner) in system.children(os.getpid()) else None
+        self._pid = int(owner) if owner.isdecimal() and has_node(data_dir) and int(owner) in system.children(os.getpid()) else None
+        self._workers_file = os.open(os.path.join(data_dir, WORKERS_FILE), os.O_RDWR | os.O_CREAT, 0o600)
+        os.lseek(self._workers_file, secrets.randbits(31), os.SEEK_SET)  # Each worker locks another byte. Pids repeat across containers.
 
     def start(self) -> None:
         """Wait until a node is listening, and then watch it on a thread. The wait has no limit, because recovering a large log has none."""
-        warn_at_s = time.monotonic() + _SLOW_START_S
-        while not is_listening(self._data_dir):
-            if (code := self._take_exit_code()) is not None and code not in (0, EXIT_NOT_NEEDED):
+        self._announce()
+        while not self._is_node_up():
+            if (code := self._take_exit_code()) and self._failed_probe_count < _FAILED_PROBES_MAX:
                 raise UsageError(f"the node in {self._data_dir} could not start: it {system.describe_exit(code)}; see the log above")
             self._start_if_needed()
-            if time.monotonic() > warn_at_s:
-                warn_at_s += _SLOW_START_S
-                log.warning("waiting_for_node", data_dir=self._data_dir)
+            self._probe_if_due()
             time.sleep(_QUICK_POLL_S)
+        for line in stand_in.take_log_lines(self._data_dir)[-_STAND_IN_LINES_MAX:]:
+            log.warning("stand_in_logged", data_dir=self._data_dir, line=line)
         self._thread.start()
 
     def stop(self) -> None:
@@ -144,6 +165,7 @@ class _NodeSupervisor:
         self._stopping.set()
         if self._thread.is_alive():
             self._thread.join()
+        os.close(self._workers_file)  # The node then sees whether any worker is left.
         for number in (signal.Signals[NODE_STOP_SIGNAL], system.KILL_SIGNAL):
             self._take_exit_code()
             if self._pid is not None:
@@ -156,13 +178,14 @@ class _NodeSupervisor:
         delay_s = _POLL_S
         while not self._stopping.wait(_POLL_S):
             try:
+                self._announce()
                 if (code := self._take_exit_code()) is None:
                     self._start_if_needed()
-                    self._kill_if_frozen()
+                    self._probe_if_due()
                     if delay_s > _POLL_S and is_listening(self._data_dir):
                         delay_s = _POLL_S
                     continue
-                if code == EXIT_NOT_NEEDED:
+                if code == 0:
                     continue
                 log.warning("node_ended", data_dir=self._data_dir, how=system.describe_exit(code), restart_in_s=delay_s)
             except OSError as error:
@@ -170,23 +193,45 @@ class _NodeSupervisor:
             self._stopping.wait(delay_s - _POLL_S)
             delay_s = min(2 * delay_s, _RESTART_DELAY_S_MAX)
 
-    def _kill_if_frozen(self) -> None:
-        """Probe the child if that is due, and kill it if it has missed too many probes in a row."""
-        if self._pid is None or time.monotonic() < self._probed_at_s + _PROBE_S:
+    def _announce(self) -> None:
+        """Take this worker's lock. That is repeated, because it is lost if a handler opens and closes the file, as an archiver would."""
+        os.lockf(self._workers_file, os.F_LOCK, 1)
+
+    def _is_node_up(self) -> bool:
+        """Return whether a worker's node is listening. A stand-in does not count."""
+        return is_listening(self._data_dir) and STAND_IN not in Path(self._data_dir, LOCK_FILE).read_text(encoding="ascii")
+
+    def _probe_if_due(self) -> None:
+        """Warn while there is no node, and kill the child if it has missed too many probes in a row."""
+        if time.monotonic() < self._probed_at_s + _PROBE_S:
             return
         self._probed_at_s = time.monotonic()
-        self._failed_probe_count = self._failed_probe_count + 1 if is_silent(self._data_dir, _PROBE_S) else 0
+        is_up = self._is_node_up()
+        self._probe_count_without_node = 0 if is_up else self._probe_count_without_node + 1
+        if not is_up and self._probe_count_without_node % _PROBES_PER_WARNING == 0:
+            log.warning("waiting_for_node", data_dir=self._data_dir)
+        if self._pid is None:
+            return
+        is_stuck_starting = not is_up and self._was_idle(self._pid)
+        self._failed_probe_count = self._failed_probe_count + 1 if is_stuck_starting or is_silent(self._data_dir, _PROBE_S) else 0
         if self._failed_probe_count == _FAILED_PROBES_MAX:
             log.error("node_frozen", data_dir=self._data_dir, pid=self._pid, silent_s=_FAILED_PROBES_MAX * _PROBE_S)
             os.kill(self._pid, system.KILL_SIGNAL)
 
+    def _was_idle(self, pid: int) -> bool:
+        """Return whether the child has hardly used the CPU since the last call. One that recovers a large log does use it."""
+        if (used_s := system.cpu_time_s(pid)) is None:
+            return False
+        earlier_s, self._cpu_time_s = self._cpu_time_s, used_s
+        return used_s - earlier_s < _BUSY_SHARE_MIN * _PROBE_S
+
     def _start_if_needed(self) -> None:
-        if self._pid is None and self._is_lock_free():
+        if self._pid is None and not has_node(self._data_dir):
             # In a session of its own, the node does not get the terminal's Ctrl-C, and serves the worker until that has finished.
             process = subprocess.Popen(
                 self._command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=self._environment, start_new_session=True
             )
-            self._pid, self._failed_probe_count = process.pid, 0
+            self._pid, self._failed_probe_count, self._cpu_time_s = process.pid, 0, 0.0
             process.returncode = 0  # This keeps `subprocess` from collecting the exit code.
 
     def _take_exit_code(self) -> int | None:
@@ -201,14 +246,3 @@ class _NodeSupervisor:
             return None
         self._pid = None
         return os.waitstatus_to_exitcode(status)
-
-    def _is_lock_free(self) -> bool:
-        import fcntl  # Windows lacks it.
-
-        with open(os.path.join(self._data_dir, LOCK_FILE), "rb") as lock:
-            try:
-                lock_nowait(lock.fileno())
-            except BlockingIOError:
-                return False
-            fcntl.flock(lock, fcntl.LOCK_UN)  # Closing is not enough if a handler has just forked.
-            return True

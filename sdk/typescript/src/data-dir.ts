@@ -53,5 +53,5 @@ export function describeConnectError(dataDir: string, { code, message }: NodeJS.
   if (code === "EACCES") return `this user may not use the node in ${dataDir}; run this program as the same user as the worker`;
   if (code !== "ENOENT" && code !== "ECONNREFUSED") return `cannot connect to the node in ${dataDir}: ${message}`;
   if (!existsSync(dataDir)) return `the data directory ${dataDir} does not exist; check the path, or start a worker with this --data-dir`;
-  return `no worker's node is running in ${dataDir}; start a worker with this --data-dir`;
+  return `no node is running in ${dataDir}, and Node.js cannot start one; start a worker with this --data-dir, which needs Python, or use a separate node`;
 }

@@ -25,7 +25,7 @@ for (const name of ["jobs", "too long for a socket ".repeat(5)]) {
     await assert.rejects(client.request("GET", "/v1/session"), /does not exist; check the path/);
 
     mkdirSync(join(dataDir, ".worker"), { recursive: true });
-    await assert.rejects(client.request("GET", "/v1/session"), /no worker's node is running/);
+    await assert.rejects(client.request("GET", "/v1/session"), /Node.js cannot start one; start a worker .* Python/);
     writeFileSync(join(dataDir, ".worker/token"), "secret\n");
     process.chdir(dataDir);
     await once(server.listen(".worker/socket"), "listening");

@@ -211,6 +211,7 @@ RUNS = [
     Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
     Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),
+    Run("stand_in --rounds 1 --jobs 5", measured("first enqueue without a worker", "later enqueues without a worker"), soak=True),
     Run("worker_memory --failures 2 --mib 1", measured("thread: memory at the start", "process: memory at the start"), soak=True),
     # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
     Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),

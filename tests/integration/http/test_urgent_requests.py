@@ -186,6 +186,18 @@ async def test_an_urgent_request_is_answered_beyond_the_connection_limit(route):
         assert (urgent.status, urgent.headers["connection"]) == (200, "close")
 
 
+@pytest.mark.parametrize(("path", "body"), [("/v1/queues/mail:claim", {}), ("/v1/claims", {"queues": ["mail"]})])
+async def test_a_claim_beyond_the_connection_limit_gets_ready_jobs_but_does_not_wait(path, body):
+    async with serving(ServedNode({"http": {"connections_max": 1}})) as api:
+        only = await api.wire()
+        only.request("POST", "/v1/jobs", b'{"queue":"mail"}')
+        job_id = (await only.answer()).json["job_id"]
+        claim = ("POST", path, json.dumps(body | {"wait_s": 30}).encode())
+        assert [job["job_id"] for job in (await api.call(*claim)).json["jobs"]] == [job_id]
+        empty = await api.call(*claim)
+        assert (empty.status, empty.headers["retry-after"]) == (503, "1")
+
+
 async def test_silent_connections_beyond_the_limit_do_not_keep_a_probe_out(monkeypatch):
     monkeypatch.setattr(server, "_REFUSED_MAX", 3)
     monkeypatch.setattr(server, "REFUSED_S", 60.0)

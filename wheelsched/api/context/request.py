@@ -21,6 +21,8 @@ JSON: Final = b"application/json"
 PROBLEM: Final = b"application/problem+json"
 # For a request on a port that several node processes share, the port that reaches only this process. Otherwise 0.
 OWN_PORT_INSTEAD: Final = ContextVar("own_port_instead", default=0)
+# For a claim on a connection beyond the limit, the detail of the 503 that it gets if no job is ready. Otherwise empty.
+OVER_CONNECTION_LIMIT: Final = ContextVar("over_connection_limit", default="")
 
 
 class Request(msgspec.Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import tempfile
 from collections.abc import Callable, Sequence
@@ -26,8 +27,10 @@ from wheelsched.cli.shared.node_client import NodeConnection, choose_url
 from wheelsched.cli.shared.options import CommandContext, Timestamp, json_option, url_options
 from wheelsched.cli.shared.output import Output, advancer, format_size
 from wheelsched.client.node_socket import is_listening
+from wheelsched.core.data_dirs import DATABASE_FOLDER
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
+from wheelsched.core.recorded_settings import delete_recorded_settings
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.runtime.config import check_settings, load_settings
@@ -244,6 +247,8 @@ def restore(
         data_dir = str(Path(data_dir).expanduser().absolute())
         settings = load_own_settings(data_dir, more_defaults={}, more_fixed={})
         release = f"{_RELEASE} --data-dir {shlex.quote(data_dir)}"
+        if not os.path.exists(os.path.join(data_dir, DATABASE_FOLDER)):  # The restored database may get the inode of a deleted one.
+            delete_recorded_settings(Path(data_dir))
     else:
         raise click.UsageError("give either --config, or --data-dir without --node for a worker's own node")
     nodes = _nodes(settings, node_id)

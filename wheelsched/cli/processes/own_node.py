@@ -1,6 +1,7 @@
-"""The node that `worker/own_node.py` starts for a worker, with the arguments DATA_DIR WORKER_PID LOG_LEVEL LOG_FORMAT.
+"""The node that `worker/own_node.py` starts for a worker, with the arguments DATA_DIR PARENT_PID LOG_LEVEL LOG_FORMAT.
 
 It is an ordinary single node with small caches. It also listens on the directory's socket, and stops only with its worker.
+With `stand-in` for the log level, it is the node that `client/stand_in.py` starts for any other program.
 """
 
 from __future__ import annotations
@@ -16,29 +17,59 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from wheelsched.cli.shared.errors import USAGE, CommandFailed, run_and_report
 from wheelsched.cli.shared.output import Output
-from wheelsched.core.data_dirs import CONSOLE_URL_FILE, EXIT_NOT_NEEDED, LOCK_FILE, NODE_STOP_S, NODE_STOP_SIGNAL, TOKEN_FILE, socket_path
+from wheelsched.core.data_dir_locks import has_worker
+from wheelsched.core.data_dirs import (
+    CONSOLE_URL_FILE,
+    DATABASE_FOLDER,
+    LOCK_FILE,
+    NODE_STOP_S,
+    NODE_STOP_SIGNAL,
+    SETTINGS_FILE,
+    STAND_IN,
+    TOKEN_FILE,
+    socket_path,
+)
 from wheelsched.core.platforms import lock_nowait
 from wheelsched.core.private_files import private_umask
+from wheelsched.core.recorded_settings import DirectoryIdentity, RecordedSettings, delete_recorded_settings, read_recorded_settings
 from wheelsched.core.settings import Settings
 from wheelsched.core.tokens import new_token
+from wheelsched.model.formats import offered_format
 from wheelsched.runtime.cache_sizes import SMALLEST_SIZES
 from wheelsched.runtime.config import Value, load_settings
+from wheelsched.runtime.config_keys import ENVIRONMENT_PREFIX, SECTIONS
 
 _POLL_S: Final = 0.1
-# Workers hold the lock for an instant when they test it.
-_LOCK_TRIES: Final = 5
+# Other programs hold the lock for an instant when they test it.
+_LOCK_TRIES: Final = 50
+_SETTING_PREFIXES: Final = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}_" for section in SECTIONS)
 
 
-def main(data_dir: str, worker_pid: str, log_level: str, log_format: str) -> int:
+def main(data_dir: str, parent_pid: str, log_level: str, log_format: str) -> int:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)  # Child processes would inherit `SIG_IGN`.
-    threading.Thread(target=_follow_worker, args=(int(worker_pid),), name="worker", daemon=True).start()
-    directory = Path(data_dir)
-    if not _take_lock(directory / LOCK_FILE):
-        return EXIT_NOT_NEEDED
+    directory, is_stand_in = Path(data_dir), log_level == STAND_IN
+    if is_stand_in:  # `posix_spawn` cannot do these in every build of Python.
+        os.setsid()
+        _close_inherited_descriptors()
+    if (is_stand_in and has_worker(data_dir)) or not _take_lock(directory / LOCK_FILE, is_stand_in):
+        return 0
+    fixed: dict[str, Value] = {"auth.mode": "token", "auth.admin_token_file": str(directory / TOKEN_FILE)}
+    if is_stand_in:
+        if (recorded := read_recorded_settings(data_dir)) is None:
+            return 0
+        _adopt_settings(recorded)
+        log_level = "warning"
+        fixed |= {"cluster.format_max": recorded.format, "http.host": "127.0.0.1", "http.port": 0}
+    threading.Thread(target=_follow_parent, args=(int(parent_pid), data_dir, is_stand_in), name="parent", daemon=True).start()
+    watched = (LOCK_FILE, DATABASE_FOLDER) if is_stand_in else (LOCK_FILE,)
+    inode_by_path = {path: path.stat().st_ino for path in map(directory.joinpath, watched)}
+    threading.Thread(target=_exit_if_moved, args=(inode_by_path,), name="directory", daemon=True).start()
     from wheelsched.cli.processes.preflight import check_no_data_left_out
     from wheelsched.cli.processes.serve import WorkerHooks, run_node
 
@@ -48,11 +79,16 @@ def main(data_dir: str, worker_pid: str, log_level: str, log_format: str) -> int
         load_own_settings,
         data_dir,
         more_defaults={"http.port": port, "logging.level": log_level, "logging.format": log_format},
-        more_fixed={"auth.mode": "token", "auth.admin_token_file": str(directory / TOKEN_FILE)},
+        more_fixed=fixed,
     )
     settings = load()
     check_no_data_left_out(settings)
-    hooks = WorkerHooks(caches=SMALLEST_SIZES, open_socket=partial(_open_socket, directory, settings))
+    hooks = WorkerHooks(
+        caches=SMALLEST_SIZES,
+        open_socket=lambda url: _bind_socket(directory) if is_stand_in else _record_and_bind(directory, settings, url),
+        is_stand_in=is_stand_in,
+        is_last_worker_stopping=lambda: not is_stand_in and os.getppid() == int(parent_pid) and not has_worker(data_dir),
+    )
     return run_node(settings, load, Output(as_json=False), for_worker=hooks)
 
 
@@ -64,7 +100,6 @@ def load_own_settings(data_dir: str, *, more_defaults: dict[str, Value], more_fi
         raise CommandFailed(f"the data directory {data_dir} has {{id}} in its path; choose another", exit_code=USAGE)
     defaults: dict[str, Value] = {
         "cluster.group_count": DEV_GROUP_COUNT,
-        "http.connections_max": 2_000,
         "scheduler.canary_interval_s": 0,
         "store.block_cache_mib": SMALLEST_SIZES.block_cache_mib,
         "store.write_buffer_mib": SMALLEST_SIZES.write_buffer_mib,
@@ -73,23 +108,72 @@ def load_own_settings(data_dir: str, *, more_defaults: dict[str, Value], more_fi
     return load_settings(overrides=fixed | more_fixed, defaults=lambda _: defaults | more_defaults)
 
 
-def _follow_worker(pid: int) -> None:
-    """Stop this process when the worker has gone. A pipe would stay open in a handler's fork, and close at the worker's `exec`."""
-    while os.getppid() == pid:
+def _close_inherited_descriptors() -> None:
+    """Close what the parent has left open, such as a web server's port."""
+    try:
+        highest = max(map(int, os.listdir("/dev/fd")))
+    except (OSError, ValueError):
+        highest = os.sysconf("SC_OPEN_MAX")
+    os.closerange(3, highest + 1)
+
+
+def _adopt_settings(recorded: RecordedSettings) -> None:
+    """Replace the settings that this process has inherited with those of the last worker's node."""
+    for name in [name for name in os.environ if name.startswith(_SETTING_PREFIXES) or name == "NOTIFY_SOCKET"]:
+        del os.environ[name]
+    os.environ.update({name: os.fsdecode(value) for name, value in recorded.variables.items()})
+    os.chdir("/")
+    with suppress(OSError):  # A deployment may have deleted it.
+        os.chdir(recorded.working_dir)
+
+
+def _record_settings(directory: Path, settings: Settings) -> None:
+    variables = {name: os.fsencode(value) for name, value in os.environ.items() if name.startswith(_SETTING_PREFIXES)}
+    working_dir = b"/"
+    with suppress(OSError):
+        working_dir = os.getcwdb()
+    try:
+        identity = DirectoryIdentity.read(str(directory))
+    except OSError:  # The worker's node is of use without a stand-in.
+        delete_recorded_settings(directory)
+        return
+    recorded = RecordedSettings(identity, variables, working_dir, offered_format(settings))
+    _replace(directory / SETTINGS_FILE, msgspec.json.encode(recorded).decode())
+
+
+def _exit_if_moved(inode_by_path: dict[Path, int]) -> None:
+    """Exit once the directory has been moved or emptied. A clean stop would write files by their paths, perhaps into a restored one."""
+    while True:
+        time.sleep(_POLL_S)
+        try:
+            if any(path.stat().st_ino != inode for path, inode in inode_by_path.items()):
+                os._exit(0)
+        except FileNotFoundError:
+            os._exit(0)
+        except OSError:
+            continue
+
+
+def _follow_parent(pid: int, data_dir: str, is_stand_in: bool) -> None:
+    """Stop this process when its parent has gone, and a stand-in also when a worker has come.
+
+    A pipe from the parent would stay open in a handler's fork, and close at the worker's `exec`.
+    """
+    while os.getppid() == pid and not (is_stand_in and has_worker(data_dir)):
         time.sleep(_POLL_S)
     os.kill(os.getpid(), signal.Signals[NODE_STOP_SIGNAL])
     time.sleep(NODE_STOP_S)
     os._exit(1)
 
 
-def _take_lock(file: Path) -> bool:
+def _take_lock(file: Path, is_stand_in: bool) -> bool:
     """Lock `file` for the life of this process. Return False if another node holds it."""
     descriptor = os.open(file, os.O_RDWR)
     for _ in range(_LOCK_TRIES):
         with suppress(BlockingIOError):
             lock_nowait(descriptor)
             os.ftruncate(descriptor, 0)
-            os.write(descriptor, f"{os.getpid()}\n".encode())
+            os.write(descriptor, f"{os.getpid()} {STAND_IN}\n".encode() if is_stand_in else f"{os.getpid()}\n".encode())
             return True
         time.sleep(0.01)
     return False
@@ -117,9 +201,14 @@ def _choose_port(url_file: Path) -> int:
     return 0
 
 
-def _open_socket(directory: Path, settings: Settings, url: str) -> socket.socket:
-    """Record the console's address, and then bind the socket, which tells the workers that the node is up."""
+def _record_and_bind(directory: Path, settings: Settings, url: str) -> socket.socket:
+    """Record the console's address and the settings, and then bind the socket, which tells the workers that the node is up."""
     _replace(directory / CONSOLE_URL_FILE, url if settings.http.console else "")
+    _record_settings(directory, settings)
+    return _bind_socket(directory)
+
+
+def _bind_socket(directory: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     with socket_path(str(directory)) as path:
         Path(path).unlink(missing_ok=True)

@@ -28,6 +28,7 @@ import structlog
 import wheelsched
 from wheelsched import tracing
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
+from wheelsched.cli.processes.skipped_runs import SkippedRunLog
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.cli.processes.unset_clock import wait_until_set
 from wheelsched.cli.shared.errors import FAILURE, INTERRUPTED, OK, CommandFailed, reject_on_windows, require_rocksdict
@@ -37,6 +38,7 @@ from wheelsched.core.data_dirs import NODE_STOP_SIGNAL
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.platforms import call_on_signal
+from wheelsched.core.recorded_settings import delete_recorded_settings
 from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, own_address
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
@@ -57,6 +59,8 @@ log = structlog.get_logger()
 DEV_GROUP_COUNT: Final = 8
 # After the drain (http.drain_s) the node has this long to apply, flush and close.
 _STOP_S: Final = 15.0
+# How long the last worker's node waits for the jobs of workers that have only joined it. This is their default grace period.
+_JOINED_WORKERS_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +69,8 @@ class WorkerHooks:
 
     caches: CacheSizes
     open_socket: Callable[[str], socket.socket]
+    is_stand_in: bool
+    is_last_worker_stopping: Callable[[], bool]
 
 
 @click.command()
@@ -277,6 +283,13 @@ async def _serve(
         if opening.cancelled():
             return OK
     node = await opening
+    is_stand_in = for_worker is not None and for_worker.is_stand_in
+    if for_worker is not None:
+        node.dispatcher.skip_listeners.append(SkippedRunLog().on_skipped)
+    if is_stand_in:
+        node.claims.refuse(f"no Python worker is running on {data_dir(settings)}, so no job starts; start one with this --data-dir")
+    elif for_worker is None and settings.store.kind == "rocksdb":
+        delete_recorded_settings(data_dir(settings))  # A stand-in could otherwise take the directory while this node restarts.
     tune_gc()
     executors, systemd = ExecutorProcessPool(node), SystemdNotifier()
     # These tasks use the store, so the node must cancel them before it closes the store.
@@ -286,7 +299,7 @@ async def _serve(
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(_run(node), name="node")
-        supervising = tasks.create_task(executors.run(), name="executors")
+        supervising = tasks.create_task(asyncio.sleep(0) if is_stand_in else executors.run(), name="executors")
         try:
             await _serve_until_stopped(node, running, executors, settings, output, stop, systemd, for_worker)
             return if_removed if node.removed else OK
@@ -368,7 +381,8 @@ async def _serve_until_stopped(
             asked = await stop.wait_or(running)
         if asked:
             output.say(f"stopping ({stop.signal_name}); send the signal again to force")
-            await executors.drain()  # this may take half a minute, so the node keeps serving
+            # These may take half a minute, so the node keeps serving.
+            await asyncio.gather(executors.drain(), _wait_for_joined_workers(node, for_worker))
         executors.stop()
         # Reject new requests and end long polls, while the node finishes the work that it has accepted.
         node.drain()
@@ -393,6 +407,17 @@ async def _serve_until_stopped(
         )
     elif not asked:
         raise CommandFailed("the node stopped unexpectedly; see the log above")
+
+
+async def _wait_for_joined_workers(node: Node, for_worker: WorkerHooks | None) -> None:
+    """Start no more jobs, and wait for the running ones while no worker is left that could start the next node."""
+    if for_worker is None:
+        return
+    node.dispatcher.claims.withhold()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_JOINED_WORKERS_S):
+            while len(node.dispatcher.leases) and for_worker.is_last_worker_stopping():  # noqa: ASYNC110  # A lock has no event.
+                await asyncio.sleep(0.05)
 
 
 def _cannot_listen(settings: Settings, own_port: int | None, error: OSError) -> CommandFailed:

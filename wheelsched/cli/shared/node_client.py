@@ -45,14 +45,17 @@ class _Transport(BlockingTransport):
     `sent_count` counts the requests that have reached a node, including retries.
     """
 
-    def __init__(self, *args: Any, is_source: bool, **options: Any) -> None:
+    def __init__(self, *args: Any, is_source: bool, waits_for_node: bool, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._is_source = is_source
+        self._is_source, self._waits_for_node = is_source, waits_for_node
         self.answer = b""
         self.date = ""
         self.was_replayed = False
         self.sent_count = 0
         self._refusals = 0
+
+    def _expect_node(self, data_dir: str) -> bool:
+        return self._waits_for_node and super()._expect_node(data_dir)
 
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         self.answer, self.date = b"", ""
@@ -117,6 +120,7 @@ class NodeConnection:
 
     Requests raise `WheelschedError` if rejected, and `CommandFailed` if no node is reachable.
     With `is_source`, it is a second connection, to `--source-url`. It then ignores the environment, whose credentials belong to `--url`.
+    Without `waits_for_node`, it neither starts a node in a data directory nor waits for one.
     """
 
     def __init__(
@@ -127,6 +131,7 @@ class NodeConnection:
         timeout_s: float = TIMEOUT_S,
         retries: int | None = None,
         is_source: bool = False,
+        waits_for_node: bool = True,
     ) -> None:
         try:
             self._access = Access(**(access or {}), environment={} if is_source else os.environ)
@@ -137,6 +142,7 @@ class NodeConnection:
                 backoff=BACKOFF,
                 access=self._access,
                 is_source=is_source,
+                waits_for_node=waits_for_node,
             )
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None

@@ -164,6 +164,14 @@ def awaited_child(native_id: int | None) -> int | None:
     return None
 
 
+def cpu_time_s(pid: int) -> float | None:
+    """Return the CPU time that a process has used, or None if the system does not tell."""
+    with suppress(psutil.Error, OSError):
+        times = psutil.Process(pid).cpu_times()
+        return times.user + times.system
+    return None
+
+
 def memory_mb() -> float:
     """Return this process's resident memory in MiB."""
     return psutil.Process().memory_info().rss / 2**20
