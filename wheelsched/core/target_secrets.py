@@ -74,14 +74,14 @@ def header_secrets(headers: Iterable[tuple[str, str]]) -> list[str]:
 def target_secrets(url: str, headers: Mapping[str, object], *, in_success: bool) -> list[str]:
     """Return what to mask in a response, of the target's plain headers, its query and its path. The longest comes first.
 
-    A successful response is a result that programs read, and it often has an id that the URL named. There, a long segment counts only
-    together with the path before it, and a parameter's bare value only if the parameter is named like a credential.
+    A successful response is a result that programs read, and it often has an id that the URL named. There, the path does not count,
+    and a parameter's bare value counts only if the parameter is named like a credential.
     """
     plain = [(name, value) for name, value in headers.items() if isinstance(value, str)]
     secrets = header_secrets(pair for pair in plain if not pair[0].lower().startswith(_DESCRIPTIVE_HEADERS))
     _, path, query = _split(url)
-    in_path = [path[: segment.end()] if in_success else segment[0] for segment in _SECRET_SEGMENT.finditer(path)]
-    in_url = (*_query_secrets(query, in_success), *in_path, *map(unquote, in_path))
+    segments = () if in_success else _SECRET_SEGMENT.findall(path)
+    in_url = (*_query_secrets(query, in_success), *segments, *map(unquote, segments))
     secrets += [text for text in in_url if len(text) >= _SECRET_LENGTH_MIN]
     return sorted(dict.fromkeys(secrets), key=len, reverse=True)
 

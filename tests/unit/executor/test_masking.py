@@ -3,7 +3,7 @@
 import pytest
 
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
-from wheelsched.core.target_secrets import mask_echoes, target_secrets
+from wheelsched.core.target_secrets import target_secrets
 from wheelsched.executor.masking import mask_secrets, secrets_to_mask
 from wheelsched.executor.outcomes import CallbackHttpResponse
 
@@ -15,25 +15,8 @@ def test_an_escaped_token_is_masked(echo):
 
 
 @pytest.mark.parametrize(("status", "stored"), [(200, b"/in/0123456789abcdef"), (404, b"/in/****************")])
-def test_a_long_segment_of_the_path_is_stored_masked_only_in_an_error(status, stored):
+def test_a_long_segment_of_the_path_is_masked_only_in_an_error(status, stored):
     target = StoredCallbackTarget("https://a-host-with-a-long-name.example/in/0123456789abcdef")
     response = CallbackHttpResponse(status=status, body=b"/in/0123456789abcdef")
     assert mask_secrets(response, *secrets_to_mask((), target, response)).body == stored
-
-
-@pytest.mark.parametrize(
-    ("echo", "shown"),
-    [
-        (b"POST /in/0123456789abcdef/send", b"POST ********************/send"),
-        (rb"\/in\/0123456789abcdef", b"*" * 22),
-        (b'{"id": "0123456789abcdef"}', b'{"id": "0123456789abcdef"}'),
-        (b"/receipts/0123456789abcdef", b"/receipts/0123456789abcdef"),
-    ],
-)
-def test_a_viewer_of_a_result_sees_an_id_but_not_the_path_that_has_it(echo, shown):
-    secrets = target_secrets("https://a-host-with-a-long-name.example/in/0123456789abcdef/send", {}, in_success=True)
-    assert mask_echoes(echo, secrets, may_be_cut=False) == shown
-
-
-def test_a_path_of_short_segments_is_no_secret():
-    assert target_secrets("https://a-host-with-a-long-name.example/orders/12345678/payments", {}, in_success=True) == []
+    assert target_secrets(target.url, {}, in_success=True) == []

@@ -19,7 +19,6 @@ from wheelsched.api.context.request import Request, Response
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.limits import CALLBACK_BODY_KEPT_BYTES_MAX, PAYLOAD_PREVIEW_BYTES
 from wheelsched.core.own_labels import with_payload_details
-from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.jobs import Job
 from wheelsched.core.schemas.schedules import Schedule
@@ -97,7 +96,7 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
         has_content = view == "full" and not is_hidden
         rendered.target = responses.target_of(record.spec, has_content=has_content, is_masked=is_hidden or not sees_all(request))
         if has_content and record.result:
-            rendered.result = Raw(result(node, request, record))
+            rendered.result = Raw(result(request, record))
     if is_hidden or view != "full":
         for name in content.JOB_FIELDS:
             setattr(rendered, name, UNSET)
@@ -120,16 +119,12 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     return rendered
 
 
-def result(node: Node, request: Request, record: JobRecord) -> bytes:
+def result(request: Request, record: JobRecord) -> bytes:
     """Return a job's stored result. For a caller without `operate`, mask what a callback's receiver has echoed of the target."""
     if not record.spec.target or not record.result or sees_all(request):
         return record.result
     target = decode_target(record.spec.target)
-    secrets = target_secrets(target.url, target.headers, in_success=True)
-    rewritten = rewrite_target(target, node.queues.settings(request.tenant, record.state.queue).callback_rewrites)
-    if rewritten is not target:
-        secrets = sorted(secrets + target_secrets(rewritten.url, {}, in_success=True), key=len, reverse=True)
-    if not secrets:
+    if not (secrets := target_secrets(target.url, target.headers, in_success=True)):
         return record.result
 
     def masked(text: str) -> str:
