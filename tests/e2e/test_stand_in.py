@@ -504,6 +504,7 @@ def test_only_a_worker_raises_the_format_so_a_rollback_to_the_last_release_stays
         machine.wait_for(old_worker, "no Python worker is running")
         program.kill()
         only_node_under(machine, old_worker)
+        machine.node()  # An earlier request would start another stand-in.
         with machine.client() as client:
             wait_until(lambda: client.jobs.list(queue="echo", status="SUCCEEDED").items, timeout_s=PATIENCE_S, every_s=0.2)
         stop(old_worker)
