@@ -81,9 +81,7 @@ class OutgoingJob:
             options: JobOptions = {**self._options, "idempotency_key": self.key}
             self.broker.client.jobs.create(self._queue, self._payload, **options)
             return
-        response = finished(self.broker.transport.call("POST", "/v1/jobs", body=body, headers={"Idempotency-Key": self.key}))
-        if b'"job_id"' not in response.body:
-            raise WheelschedError("the server's response is not a valid Job")
+        finished(self.broker.transport.call("POST", "/v1/jobs", body=body, headers={"Idempotency-Key": self.key}))
 
     def _leave_dead_letter(self, reason: str) -> None:
         """Create one job in place of a task that was too large, however often Celery tries. The idempotency key is scoped to the task."""

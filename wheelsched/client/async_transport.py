@@ -14,6 +14,7 @@ from typing import Any, Final
 from aiohappyeyeballs import start_connection
 
 from wheelsched.client.async_connection import AsyncConnection
+from wheelsched.client.connecting import NEXT_ADDRESS_S
 from wheelsched.client.connection_pool import ConnectionPool, close_all
 from wheelsched.client.node_socket import connect_to_data_dir
 from wheelsched.client.transport import PROBE, QUIET_S, Exchanged, PoolExhausted, Request, Silent, is_silence, unanswered
@@ -22,8 +23,6 @@ from wheelsched.core.urls import NodeEndpoint
 
 # A request that has no connection after this share of its timeout fails as one that was never sent.
 _CONNECT_SHARE: Final = 0.9
-# If a name has several addresses, the next one is tried after this long, beside the earlier ones (RFC 8305).
-_NEXT_ADDRESS_S: Final = 0.25
 
 
 class PooledTransport(ConnectionPool[AsyncConnection, float]):
@@ -115,8 +114,8 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
         tls, name = (self._access.tls, writer.host.rstrip(".")) if writer.is_tls else (None, None)
         async with asyncio.timeout_at(began_s + _CONNECT_SHARE * request.timeout_s):
             candidates = await self._resolve(address.url)
-            async with asyncio.timeout(self._connect_s(request)):
-                connected = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_S)
+            async with asyncio.timeout(connect_s := self._connect_s(request)):
+                connected = await start_connection(candidates, happy_eyeballs_delay=min(NEXT_ADDRESS_S, connect_s / len(candidates)))
                 _, connection = await loop.create_connection(partial(AsyncConnection, loop), sock=connected, ssl=tls, server_hostname=name)
         return connection
 

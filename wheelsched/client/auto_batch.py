@@ -17,7 +17,7 @@ from typing import Final
 from wheelsched.client.calls import Calls, batch_values
 from wheelsched.client.creating import CreateResult, batch_items, create_alone
 from wheelsched.client.enqueue_deadline import EnqueueDeadline
-from wheelsched.client.transport import Repeat
+from wheelsched.client.transport import NotRouted, Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.schemas.problem import RETRY_AFTER_S_DEFAULT
@@ -158,7 +158,7 @@ def _finish(futures: Sequence[asyncio.Future[Job | WheelschedError | None]], res
 
 def _is_rejection(result: Job | WheelschedError) -> bool:
     """Return whether the server certainly created nothing. The job is then sent alone, to get the response that concerns only that job."""
-    return isinstance(result, WheelschedError) and result.status < 500
+    return isinstance(result, NotRouted) or (isinstance(result, WheelschedError) and result.status < 500)
 
 
 def _copy_of(error: WheelschedError) -> WheelschedError:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from wheelsched.client.connecting import connect
 from wheelsched.client.connection_pool import WRITE_BYTES_MAX, Connection, ConnectionPool, close_all
 from wheelsched.client.node_socket import connect_to_data_dir
 from wheelsched.client.transport import PROBE, QUIET_S, TRY_S_MIN, Exchanged, Request, Silent, is_silence
@@ -168,7 +169,7 @@ class BlockingTransport(ConnectionPool[_Connection, _Probe]):
         if address.data_dir is not None:
             return _Connection(connect_to_data_dir(address.data_dir, self._connect_s(request)))
         writer = self._writers[address.url]
-        connected = socket.create_connection((writer.host, writer.port), self._connect_s(request))
+        connected = connect(writer.host, writer.port, self._connect_s(request))
         try:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if writer.is_tls:

@@ -16,6 +16,9 @@ from wheelsched.core.urls import NodeEndpoint
 
 # The limit for a response's head, with any interim responses before it. It also applies to trailers, and to the framing of a chunk.
 HEAD_BYTES_MAX: Final = 64 * 1024
+# The limits for a body. A page of 1,000 jobs with the largest payloads and results needs the second, which applies if it has a length.
+BODY_BYTES_MAX: Final = 256 * 1024 * 1024
+ANNOUNCED_BODY_BYTES_MAX: Final = 640 * 1024 * 1024
 
 _DEFAULT_HEADERS: Final = {
     "User-Agent": f"wheelsched-python/{__version__}",  # Some firewalls reject a request without one.
@@ -97,6 +100,7 @@ class ResponseReader:
         self._response: Exchanged | None = None
         self._has_no_body = False
         self._room_bytes = HEAD_BYTES_MAX
+        self._read_bytes = 0
         # The parser calls these two most often. As built-in methods, they run no Python code.
         self.on_header, self.on_body = self._fields.__setitem__, self._chunks.append
         self._parser = HttpResponseParser(self)
@@ -104,11 +108,15 @@ class ResponseReader:
     def expect(self, method: str) -> None:
         """Prepare for the response to a request with this method."""
         self._head, self._has_no_body, self._room_bytes, self.stays_open = None, method == "HEAD", HEAD_BYTES_MAX, False
+        self._read_bytes = 0
 
     def feed(self, data: bytes | memoryview) -> Exchanged | None:
         """Return the response if `data` completes it. Empty data is the end of the stream. Raise `InvalidResponse` for a broken one."""
         if not data:
             self._end_stream()
+        self._read_bytes += len(data)
+        if self._read_bytes > BODY_BYTES_MAX:
+            self._require_announced_body()
         while self._response is None:
             if not self._room_bytes:
                 raise InvalidResponse(f"the response has more than {HEAD_BYTES_MAX} bytes of headers")
@@ -128,6 +136,12 @@ class ResponseReader:
         response, self._response = self._response, None
         self._chunks.clear()
         return response
+
+    def _require_announced_body(self) -> None:
+        length = None if self._head is None else self._head[1].get("Content-Length")
+        if length is None or int(length) > ANNOUNCED_BODY_BYTES_MAX:
+            self._chunks.clear()  # The parser refers back to this reader, so only the garbage collector would free them.
+            raise InvalidResponse(f"the response has more than {BODY_BYTES_MAX} bytes")
 
     def _parse(self, piece: bytes | memoryview) -> None:
         try:

@@ -34,6 +34,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.encoding import decode
 from wheelsched.client.enqueue_deadline import EnqueueDeadline, OutageState
 from wheelsched.client.open_claims import OpenClaims
 from wheelsched.client.places import Places
@@ -50,7 +51,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.masking import drop_tracebacks, hides_frames, masked_url
-from wheelsched.core.schemas.problem import from_problem
+from wheelsched.core.schemas.problem import TYPE_PREFIX, from_problem
 from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_addresses, split_addresses
 
 # If the server asks for a longer wait than this, the client does not retry. The caller finds the wait in the error's `retry_after_s`.
@@ -78,6 +79,8 @@ _CODE_BY_STATUS: Final = {
     503: OutcomeUnknown.code,
     504: OutcomeUnknown.code,
 }
+# The requests that enqueue, each with a field that a node's successful response always has.
+_FIELD_BY_ENQUEUE: Final = {"/v1/jobs": b'"job_id"', "/v1/jobs:batch": b'"results"', "/v1/blobs": b'"payload_ref"'}
 _SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 _CONFLICT_STATUSES: Final = (404, 409, 412)
 READ_METHODS: Final = frozenset({"GET", "HEAD"})
@@ -111,6 +114,10 @@ class NodeFailed(Unreachable):
 
 class PoolExhausted(Unreachable):
     """The request was not sent, because other requests held all of the client's connections."""
+
+
+class NotRouted(Unavailable):
+    """A proxy has responded to an enqueue with 404, as some do while they have no node to forward it to."""
 
 
 class Silent(TimeoutError):
@@ -404,6 +411,11 @@ class Transport(ABC):
             self.leave(address.url)
             raise
         if status in _SUCCESS_STATUSES:
+            if (field := _field_of_enqueue(request)) and not _is_readable(headers, content, field):
+                self.leave(address.url)
+                # The body is not quoted, because a part of a node's response may hold the payload.
+                what = f"{len(content)} bytes of {headers.get('Content-Type') or 'an unknown type'}"
+                raise OutcomeUnknown(f"POST {request.target} returned {status} with {what}, which is not a node's whole response")
             self._places.note(address.url, request.method, request.target, headers.get(placed_keys.PLACE_HEADER))
             return status, content
         error = _error_of(request, status, headers, content)
@@ -460,17 +472,59 @@ def is_repeatable(result: object, repeat: Repeat) -> bool:
     return isinstance(error, OutcomeUnknown) and repeat is Repeat.ALWAYS
 
 
-def _error_of(request: Request, status: int, headers: Headers, content: bytes) -> WheelschedError:
+def _field_of_enqueue(request: Request) -> bytes | None:
+    """Return a field of the response to `request`, or None if that does not enqueue. Closing a parent makes it due, and so counts."""
+    if request.method != "POST":
+        return None
+    path = request.target.partition("?")[0]
+    return _FIELD_BY_ENQUEUE.get("/v1/jobs" if path.endswith(":close") else path)
+
+
+def _is_readable(headers: Headers, content: bytes, field: bytes) -> bool:
+    """Return whether a success is neither a proxy's page nor cut off. Only a body without a length can be cut off unnoticed."""
+    if headers.get("Content-Length") is None:
+        try:
+            decode(content, msgspec.Raw)
+        except (ValueError, msgspec.DecodeError, RecursionError):
+            return False
+    return field in content
+
+
+class _ProblemFields(msgspec.Struct):
+    """The fields of a problem document whose types the client relies on."""
+
+    type: str = ""
+    code: str = ""
+    errors: list[dict[str, str]] | None = None
+
+
+def _problem_in(content: bytes) -> dict[str, Any]:
+    """Return the problem document in an error's body, or nothing if that is some other page."""
     try:
         problem = msgspec.json.decode(content, type=dict[str, Any])
-    except msgspec.DecodeError:
-        problem = {}
-    if problem.get("code") not in BY_CODE and status in _CODE_BY_STATUS:
-        is_refused_read = status == Unavailable.status and request.method in READ_METHODS  # A read changes nothing.
-        problem = {**problem, "code": Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]}
+        msgspec.convert(problem, _ProblemFields)
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return {}
+    return problem
+
+
+def _error_of(request: Request, status: int, headers: Headers, content: bytes) -> WheelschedError:
+    problem = _problem_in(content)
     if not problem.get("detail") and not problem.get("title"):
         shown = content[:200].decode(errors="replace")
+        if 300 <= status < 400 and (location := headers.get("Location")):
+            shown = f"a redirect to {_without_secrets(location)}; give the client the node's final URL"
         problem["detail"] = f"{request.method} {_without_search_text(request.target)} returned {status}: {shown}"
+    if problem.get("code") not in BY_CODE:
+        is_from_node = problem.get("type", "").startswith(TYPE_PREFIX) or problem.get("code") == WheelschedError.code
+        if status in _CODE_BY_STATUS:
+            is_refused_read = status == Unavailable.status and request.method in READ_METHODS  # A read changes nothing.
+            problem["code"] = Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]
+        elif not is_from_node and _field_of_enqueue(request):
+            if status == 404:
+                return NotRouted(f"{problem.get('detail') or problem['title']}; no node wrote this 404, so check the URL and any proxy")
+            if status >= 500:
+                problem["code"] = OutcomeUnknown.code
     error = from_problem(problem, retry_after_s=parse_retry_after(headers.get("Retry-After")))
     # An error code from a later release has no class here, so keep its status on the instance.
     if type(error) is WheelschedError:
@@ -493,6 +547,11 @@ def parse_retry_after(text: str | None) -> float | None:
             return None
         seconds = (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() - datetime.now(UTC).timestamp()
     return max(0.0, seconds) if math.isfinite(seconds) else None
+
+
+def _without_secrets(url: str) -> str:
+    """Return a URL without its credentials, query and fragment. A redirect to a login page may have a token there."""
+    return re.sub(r"(?<=//)[^/]*@|[?#].*", "", url)[:200]
 
 
 def _without_search_text(target: str) -> str:

@@ -15,6 +15,9 @@ const CONNECT_MS = 5_000;
 const CONNECT_MS_WITH_FALLBACK = 2_000;
 const QUIET_MS = 3_000;
 const PROBE_MS = 4_000;
+// The limits for a body. A page of 1,000 jobs with the largest payloads and results needs the second, which applies if it has a length.
+const BODY_BYTES_MAX = 256 * 1024 * 1024;
+const ANNOUNCED_BODY_BYTES_MAX = 640 * 1024 * 1024;
 const SILENCE_CODES = new Set(["ETIMEDOUT", "EHOSTUNREACH", "ENETUNREACH"]);
 
 export interface HttpRequest {
@@ -117,7 +120,14 @@ export class Connections {
       });
       outgoing.on("response", (incoming) => {
         const chunks: Buffer[] = [];
-        incoming.on("data", (chunk: Buffer) => chunks.push(chunk));
+        const isAnnounced = Number(incoming.headers["content-length"]) <= ANNOUNCED_BODY_BYTES_MAX;
+        let size = 0;
+        incoming.on("data", (chunk: Buffer) => {
+          size += chunk.length;
+          if (isAnnounced || size <= BODY_BYTES_MAX) return void chunks.push(chunk);
+          chunks.length = 0;
+          fail(new Error(`the response has more than ${BODY_BYTES_MAX} bytes`));
+        });
         incoming.on("error", fail);
         incoming.on("end", () => {
           finish();

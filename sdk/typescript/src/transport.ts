@@ -44,6 +44,13 @@ const CODE_BY_STATUS: Record<number, Problem["code"]> = {
   504: "timeout",
 };
 
+// The requests that enqueue, each with a field that a node's successful response always has.
+const FIELD_BY_ENQUEUE = new Map([
+  ["/v1/jobs", '"job_id"'],
+  ["/v1/jobs:batch", '"results"'],
+  ["/v1/blobs", '"payload_ref"'],
+]);
+
 export interface ClientOptions extends AccessOptions {
   /** The timeout of each try. The waiting time of a long poll is added to it. The default is 30. */
   timeoutS?: number | undefined;
@@ -258,8 +265,9 @@ export class Transport {
   async #try(address: Address, request: HttpRequest): Promise<HttpResponse> {
     try {
       const response = await this.#connections.exchange(address, request);
-      if (response.status >= 200 && response.status < 300) return response;
-      throw errorOfResponse(request, response);
+      if (response.status < 200 || response.status >= 300) throw errorOfResponse(request, response);
+      checkReadable(request, response);
+      return response;
     } catch (error) {
       if (request.signal?.aborted || error instanceof UnavailableError || error instanceof OutcomeUnknownError) this.leave(address.url);
       throw error;
@@ -324,18 +332,59 @@ function queryString(query?: object): string {
   return pairs.length > 0 ? `?${pairs.join("&")}` : "";
 }
 
-function errorOfResponse({ method, target }: HttpRequest, { status, headers, body }: HttpResponse): WheelschedError {
-  let problem: PartialProblem = {};
+/** Returns a field of the response to a request, if that enqueues. Closing a parent makes it due, and so counts. */
+function fieldOfEnqueue({ method, target }: HttpRequest): string | undefined {
+  if (method !== "POST") return undefined;
+  const path = target.split("?", 1)[0] as string;
+  return FIELD_BY_ENQUEUE.get(path.endsWith(":close") ? "/v1/jobs" : path);
+}
+
+/** Throws if the success of an enqueue is a proxy's page or is cut off. Only a body without a length can be cut off unnoticed. */
+function checkReadable(request: HttpRequest, { status, headers, body }: HttpResponse): void {
+  const field = fieldOfEnqueue(request);
+  if (field === undefined || (body.includes(field) && (headers["content-length"] !== undefined || isJson(body)))) return;
+  // The body is not quoted, because a part of a node's response may hold the payload.
+  const what = `${body.length} bytes of ${headers["content-type"] ?? "an unknown type"}`;
+  throw new OutcomeUnknownError(`POST ${request.target} returned ${status} with ${what}, which is not a node's whole response`);
+}
+
+function isJson(body: Buffer): boolean {
   try {
-    problem = { ...decode<PartialProblem>(body.toString()) };
+    JSON.parse(body.toString());
+    return true;
   } catch {
-    // It is a proxy's error page, which the message quotes.
+    return false;
   }
+}
+
+/** Returns the problem document in an error's body, or nothing if that is some other page. */
+function problemIn(body: Buffer): PartialProblem {
+  try {
+    const problem = { ...decode<PartialProblem>(body.toString()) };
+    const texts = [problem.type, problem.code, problem.title, problem.detail];
+    return texts.every((text) => typeof (text ?? "") === "string") && Array.isArray(problem.errors ?? []) ? problem : {};
+  } catch {
+    return {};
+  }
+}
+
+function errorOfResponse(request: HttpRequest, { status, headers, body }: HttpResponse): WheelschedError {
+  const problem = problemIn(body);
+  // A redirect to a login page may have a token in its credentials, query or fragment.
+  const location = status < 400 && headers.location?.replaceAll(/(?<=\/\/)[^/]*@|[?#].*/g, "").slice(0, 200);
+  const shown = location
+    ? `a redirect to ${location}; give the client the node's final URL`
+    : JSON.stringify(body.subarray(0, 200).toString());
+  problem.detail ||= problem.title || `${request.method} ${withoutSearchText(request.target)} returned ${status}: ${shown}`;
   if (!ERROR_BY_CODE.has(problem.code ?? "")) {
-    problem.code = status === 503 && method === "GET" ? "unavailable" : (CODE_BY_STATUS[status] ?? problem.code);
+    const isFromNode = problem.type?.startsWith("urn:wheelsched:problem:") || problem.code === "internal";
+    problem.code = status === 503 && request.method === "GET" ? "unavailable" : (CODE_BY_STATUS[status] ?? problem.code);
+    if (!isFromNode && fieldOfEnqueue(request)) {
+      // Some proxies respond with 404 while they have no node to forward a request to.
+      if (status === 404) return new UnavailableError(`${problem.detail}; no node wrote this 404, so check the URL and any proxy`);
+      if (status >= 500) problem.code = "timeout";
+    }
   }
-  problem.detail ||=
-    problem.title || `${method} ${withoutSearchText(target)} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
   return errorOf(status, problem, parseRetryAfter(headers["retry-after"]));
 }
 

@@ -11,7 +11,11 @@ const numbered = (count: number, jobKey: (index: number) => string | undefined):
 function store(stored: unknown[], { path, body }: Received): Reply {
   if (path.startsWith("/v1/blobs")) return { body: { payload_ref: "blob" } };
   for (const job of body.jobs ?? [body]) stored.push(job.payload_ref ?? job.payload);
-  return { body: body.jobs ? { results: body.jobs.map(() => ({ status: 201, job: { status: "QUEUED" } })) } : { status: "QUEUED" } };
+  return {
+    body: body.jobs
+      ? { results: body.jobs.map(() => ({ status: 201, job: { status: "QUEUED" } })) }
+      : { job_id: "job_1", status: "QUEUED" },
+  };
 }
 
 const statusesOf = (error: sdk.BatchFailedError) => error.results.map((result) => result.status);

@@ -12,7 +12,7 @@ async function instrumented(t: TestContext, active: () => string | undefined) {
   const traces: Record<string, unknown> = {};
   const node = await fakeNode(t, ({ body, headers }) => {
     for (const job of body.jobs ?? [body]) traces[job.payload] = headers.traceparent;
-    return { body: body.jobs ? { results: body.jobs.map(() => ({ status: 201, job: {} })) } : {} };
+    return { body: body.jobs ? { results: body.jobs.map(() => ({ status: 201, job: {} })) } : { job_id: "job_1" } };
   });
   const { request } = http;
   t.mock.method(http, "request", (options: http.RequestOptions) =>

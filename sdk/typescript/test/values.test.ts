@@ -38,7 +38,7 @@ test("dates, big integers, instances and missing values are sent as before", asy
   class Point {
     x = 1;
   }
-  const node = await fakeNode(t, () => ({ body: {} }));
+  const node = await fakeNode(t, () => ({ body: { job_id: "job_1" } }));
   const payload = [new Date(0), 2n ** 64n, new Point(), { a: undefined }, runInNewContext("({ b: [] })"), new URL("http://a/")];
   await clientOf(t, node.url).jobs.create("q", payload);
   assert.ok(node.requests[0]?.text.includes('["1970-01-01T00:00:00.000Z",18446744073709551616,{"x":1},{},{"b":[]},"http://a/"]'));

@@ -76,7 +76,7 @@ def test_small_and_large_bodies_go_both_ways_over_one_connection(connect, author
     tls = authority.server.server_context() if is_tls else None
     with http_server("127.0.0.1", echo_in_chunks, tls) as server, connect(server.url, ca_file=authority.ca_file) as send:
         for body in (b"{}", os.urandom(5_000_001), b"", b"[]"):
-            assert send("POST", "/v1/blobs", body) == body
+            assert send("POST", "/v1/echo", body) == body
     assert len(server.connections) == 1
 
 
@@ -86,9 +86,9 @@ def test_a_client_certificate_is_shown(connect, authority):
     tls.verify_mode = ssl.CERT_REQUIRED
     with http_server("127.0.0.1", lambda _: SIZED, tls) as server:
         with connect(server.url, ca_file=authority.ca_file) as send, pytest.raises((OutcomeUnknown, Unavailable)):
-            send("POST", "/v1/jobs")
+            send("POST", "/v1/other")
         with connect(server.url, ca_file=authority.ca_file, cert_file=authority.client.both_file) as send:
-            assert send("POST", "/v1/jobs") == b"{}"
+            assert send("POST", "/v1/other") == b"{}"
     assert len(server.received) == 1
 
 
@@ -100,7 +100,7 @@ def test_nothing_is_sent_to_a_server_with_the_wrong_certificate(connect, authori
         connect(server.url, ca_file=ca_file) as send,
         pytest.raises(Unavailable, match="certificate verify failed"),
     ):
-        send("POST", "/v1/jobs")
+        send("POST", "/v1/other")
     assert not server.received
 
 

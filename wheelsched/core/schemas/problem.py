@@ -15,7 +15,7 @@ from wheelsched.core.errors import from_problem as from_problem
 
 Fault = dict[str, str]
 
-_TYPE = "urn:wheelsched:problem:"
+TYPE_PREFIX = "urn:wheelsched:problem:"
 RETRY_AFTER_S_DEFAULT = 1
 
 
@@ -50,7 +50,7 @@ def problem_of(error: WheelschedError, request_id: str) -> Problem:
     """
     faults = [FaultInfo(pointer=_printable(fault["pointer"]), detail=_printable(fault["detail"])) for fault in error.errors]
     return Problem(
-        type=_TYPE + error.code,
+        type=TYPE_PREFIX + error.code,
         title=error.title,
         status=error.status,
         detail=_printable(error.detail),
