@@ -8,7 +8,6 @@ import logging
 import sys
 import textwrap
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final, TextIO, cast
 
 import structlog
@@ -67,13 +66,17 @@ class _Lasting(io.TextIOBase):
         self._stream = stream
 
     def write(self, text: str) -> int:
-        with suppress(OSError, ValueError):
+        try:  # noqa: SIM105  # At exit, Python may clear this module's globals before the last write or flush.
             self._stream.write(text)
+        except (OSError, ValueError):
+            pass
         return len(text)
 
     def flush(self) -> None:
-        with suppress(OSError, ValueError):
+        try:  # noqa: SIM105
             self._stream.flush()
+        except (OSError, ValueError):
+            pass
 
     def isatty(self) -> bool:
         return self._stream.isatty()

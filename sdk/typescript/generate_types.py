@@ -59,11 +59,15 @@ def files() -> dict[str, str]:
 
 
 def _models(models: dict[str, Schema]) -> Iterator[str]:
+    # These are structural, so that a program's compiler needs no declarations of `Temporal`.
+    yield _comment("A `Temporal.Instant` or `ZonedDateTime`.") + "export type TemporalTime = { readonly epochNanoseconds: bigint };"
+    yield _comment("A `Temporal.Duration` of days or shorter units.") + 'export type TemporalDuration = { total(unit: "seconds"): number };'
     for name, model in sorted(models.items()):
         is_request = model.get("additionalProperties") is False
         members = "".join(
             _comment(_description(field), "  ")
             + f"  {_camel(key)}{'' if key in model['required'] else '?'}: {_type(field, is_request=is_request)}"
+            + (" | TemporalDuration" if is_request and key == "delay_s" else "")
             + (";\n" if key in model["required"] or not is_request else " | undefined;\n")
             for key, field in model["properties"].items()
         )
@@ -85,7 +89,7 @@ def _type(schema: Schema, *, is_request: bool) -> str:
         case {"type": "object"}:
             return f"Record<string, {_type(schema.get('additionalProperties', {}), is_request=is_request)}>"
         case {"type": "string", "format": "date-time"} if is_request:
-            return "Date | string"
+            return "Date | string | TemporalTime"
         case {"type": kind}:
             return _PRIMITIVES[kind]
     return "unknown"

@@ -401,8 +401,8 @@ class App(LoadableApp):
     def around(self, hook: Any = None, *, replaces_payload: bool = False) -> Any:
         """Register `hook`, a plain or async generator function that takes the `Job` and yields once, to wrap every attempt.
 
-        The handler runs at the `yield`, which raises whatever the handler raises. The hook registered first is the outermost. A plain hook
-        runs in the handler's own thread, process or task. An async hook runs on the event loop of the handler's process.
+        The handler runs at the `yield`, which returns its result or raises its exception. The hook registered first is the outermost. A
+        plain hook runs in the handler's own thread, process or task. An async hook runs on the event loop of the handler's process.
 
         Args:
             replaces_payload: Lets the hook call `job.replace_payload`. It then also runs alone, to read the jobs that `on_dead` receives.

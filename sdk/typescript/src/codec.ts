@@ -22,14 +22,27 @@ export function checkFields(value: unknown, path: string, keysAreData = false): 
   const time = timeOf(value);
   if (time === null) throw new RangeError(`${path} is an invalid Date`);
   if (time !== undefined) return;
+  checkPlain(value, path);
   for (const [key, item] of Object.entries(value)) {
     if (typeof item === "string" || (!keysAreData && VERBATIM_FIELDS.has(key))) continue;
     checkFields(item, path ? `${path}.${key}` : key, !keysAreData && MAP_FIELDS.has(key));
   }
 }
 
+/** Returns `value`, unless it is a collection such as a `Map`, whose entries a copy of its properties would lose. */
+export function checkPlain<T>(value: T, path: string): T {
+  if (typeof value !== "object" || value === null || Array.isArray(value) || !(Symbol.iterator in value)) return value;
+  throw new TypeError(`${path || "the options"} must be a plain object or an array, not a ${value.constructor?.name}; convert it first`);
+}
+
+/** Returns the name of a `Temporal` class, or of another that has one, also for an object from another realm or a polyfill. */
+function tagOf(value: unknown): unknown {
+  return (value as { [Symbol.toStringTag]?: unknown } | null | undefined)?.[Symbol.toStringTag];
+}
+
 /** Returns the text of a `Date` or of a library's time, such as Luxon's. It is null for an invalid time, and undefined for any other value. */
 export function timeOf(value: unknown): string | null | undefined {
+  if (tagOf(value) === "Temporal.ZonedDateTime") return timeOf((value as { toInstant(): unknown }).toInstant());
   const { toJSON } = (value ?? {}) as { toJSON?: unknown };
   const json: unknown = typeof toJSON === "function" ? toJSON.call(value) : undefined;
   return json === null || (typeof json === "string" && STARTS_WITH_DATE.test(json)) ? json : undefined;
@@ -56,6 +69,7 @@ function renamed(value: unknown, rename: (name: string) => string, keysAreData =
   if (typeof value !== "object" || value === null) return value;
   const time = timeOf(value);
   if (time !== undefined) return time;
+  if (tagOf(value) === "Temporal.Duration") return (value as { total(unit: string): number }).total("seconds");
   if (Array.isArray(value)) return value.map((item) => renamed(item, rename));
   if (keysAreData) return Object.fromEntries(Object.entries(value).map(([key, item]) => [key, renamed(item, rename)]));
   const copy: Record<string, unknown> = {};

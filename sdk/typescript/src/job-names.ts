@@ -1,5 +1,7 @@
 /** A job's `name`, which is stored as a label. */
 
+import { checkPlain } from "./codec.js";
+
 /** The label that holds a job's name. Python workers route by the same label. */
 export const NAME_LABEL = "task";
 
@@ -14,7 +16,9 @@ export function withNameLabels<Work extends Named>(work: Work): Omit<Work, "name
   if (!work || (work.name === undefined && !work.tasks)) return work;
   const { name, ...rest } = work;
   const labelled: Named = rest;
-  if (name !== undefined) labelled.labels = { ...work.labels, [NAME_LABEL]: name };
-  labelled.tasks &&= Object.fromEntries(Object.entries(labelled.tasks).map(([key, task]) => [key, withNameLabels(task)]));
+  if (name !== undefined) labelled.labels = { ...checkPlain(work.labels, "labels"), [NAME_LABEL]: name };
+  labelled.tasks &&= Object.fromEntries(
+    Object.entries(checkPlain(labelled.tasks, "tasks")).map(([key, task]) => [key, withNameLabels(task)]),
+  );
   return rest;
 }

@@ -3,7 +3,7 @@
 import { pause } from "./backoff.js";
 import { encodeWithBlobs } from "./blobs.js";
 import { type BulkFilter, type BulkOptions, type BulkTotals, type BulkVerb, changeMany } from "./bulk.js";
-import { encode } from "./codec.js";
+import { checkPlain, encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { createOnce, sealNewPayload } from "./envelope-repeats.js";
 import { failOnRead, sealWork, unsealBytes, unsealResponse } from "./envelopes.js";
@@ -355,7 +355,7 @@ export class Jobs<Payloads = AnyPayloads> {
 
   /** Returns one page of jobs, ordered by `fireAt`. With `payload` or `error`, its `search` says how far the node has looked. */
   async list({ labels = {}, leaseToken, ...query }: JobFilter & PageOptions & LeaseOptions = {}): Promise<api.JobPage> {
-    const label = Object.entries(labels).map(([key, value]) => `${key}:${value}`);
+    const label = Object.entries(checkPlain(labels, "labels")).map(([key, value]) => `${key}:${value}`);
     return this.#transport.json("GET", "/v1/jobs", { query: { ...query, label }, headers: leaseHeaders(leaseToken) });
   }
 

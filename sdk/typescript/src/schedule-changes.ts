@@ -1,5 +1,6 @@
 /** Merges changes into the parts of a schedule that the API replaces as a whole: its job template and its policy for missed runs. */
 
+import { checkPlain } from "./codec.js";
 import type * as api from "./generated/models.js";
 import { NAME_LABEL } from "./job-names.js";
 
@@ -16,8 +17,8 @@ export function mergeTemplate(current: api.JobTemplateInfo, changes: object, nam
   // A callback's timeout is shown on both the template and its target, and the server rejects two different values.
   if ("timeoutS" in given && kept.target) kept.target = { ...kept.target, timeoutS: undefined };
   if ((given.target as Fields | undefined)?.timeoutS !== undefined) remove(kept, "timeoutS");
-  if (given.retry) given.retry = mergeRetry(current.retry ?? {}, withoutUndefined(given.retry));
-  const labels = "labels" in given ? { ...ownLabels(current.labels), ...(given.labels as Fields) } : current.labels;
+  if (given.retry) given.retry = mergeRetry(current.retry ?? {}, withoutUndefined(checkPlain(given.retry, "retry")));
+  const labels = "labels" in given ? { ...ownLabels(current.labels), ...checkPlain(given.labels as Fields, "labels") } : current.labels;
   const merged = { ...kept, ...given, labels: name === undefined ? labels : { ...labels, [NAME_LABEL]: name } };
   return Object.fromEntries(Object.entries(merged).filter(([, value]) => value !== null)); // An omitted field has its default.
 }

@@ -21,7 +21,7 @@ function keysOf({ body, headers }: Received): string[] {
 }
 
 test("fields are renamed, and user data is not", async (t) => {
-  const node = await fakeNode(t, ({ body }) => ({ body: { ...body, last_error: { an_error: 1 }, new_field: 1 } }));
+  const node = await fakeNode(t, ({ body }) => ({ body: { ...body, job_id: "job_1", last_error: { an_error: 1 }, new_field: 1 } }));
   const data = { snake_case: 1, camelCase: { at_all: 2 } };
   const labels = JSON.parse('{"a_b": "1", "cD": "2", "__proto__": "3"}');
   const tasks = {
@@ -40,7 +40,7 @@ test("fields are renamed, and user data is not", async (t) => {
 });
 
 test("integers beyond 2^53 stay exact, and nothing else changes", async (t) => {
-  const node = await fakeNode(t, ({ text }) => ({ body: text }));
+  const node = await fakeNode(t, ({ text }) => ({ body: `{"job_id":"job_1",${text.slice(1)}` }));
   const client = clientOf(t, node.url);
   const tricky = ['":9007199254740993,', "\\", '\\"', "[12345678901234567890]"];
   const payload = [2n ** 53n + 1n, -(2n ** 63n), ...tricky, 10n ** 40n, Number.MAX_SAFE_INTEGER, 0.1234567890123456, 1e300];

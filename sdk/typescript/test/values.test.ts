@@ -1,5 +1,7 @@
 /** A value is sent with its content, or rejected at the call. */
 
+/// <reference lib="esnext.temporal" />
+
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
@@ -44,4 +46,34 @@ test("dates, big integers, instances and missing values are sent as before", asy
   assert.ok(node.requests[0]?.text.includes('["1970-01-01T00:00:00.000Z",18446744073709551616,{"x":1},{},{"b":[]},"http://a/"]'));
   await clientOf(t, node.url).jobs.create("q", [{}, Object.create(null), runInNewContext("({})"), Object(1), Object(true)]);
   assert.ok(node.requests[1]?.text.includes("[{},{},{},1,true]"));
+});
+
+test("a Map in place of an object of options is rejected", async (t) => {
+  const node = await fakeNode(t, () => ({ body: { job_id: "job_1", job_template: { queue: "q", labels: {} } } }));
+  const map = new Map([["a", "b"]]) as never;
+  const error = { name: "TypeError", message: /must be a plain object or an array, not a Map/ };
+  for (const codec of [undefined, CODEC]) {
+    const { jobs, schedules } = clientOf(t, node.url, { codec });
+    for (const options of [{ labels: map }, { labels: map, name: "send" }, { retry: map }, { tasks: map }]) {
+      await assert.rejects(jobs.create("q", 1, options), error);
+      await assert.rejects(schedules.put("s", { jobTemplate: { queue: "q", ...options } }), error);
+      await assert.rejects(schedules.update("s", { jobTemplate: options }), error);
+    }
+    await assert.rejects(jobs.list({ labels: map }), error);
+  }
+  assert.ok(node.requests.every(({ method }) => method === "GET"));
+});
+
+test("Temporal's times and durations are converted", async (t) => {
+  const node = await fakeNode(t, () => ({ body: { job_id: "job_1" } }));
+  const { jobs } = clientOf(t, node.url);
+  const berlin = Temporal.ZonedDateTime.from("2027-03-01T09:00[Europe/Berlin]");
+  await jobs.create("q", 1, { runAt: berlin });
+  await jobs.create("q", 1, { runAt: berlin.toInstant() });
+  await jobs.create("q", 1, { delayS: Temporal.Duration.from({ days: 1, milliseconds: 500 }) });
+  assert.deepEqual(
+    node.requests.map(({ body }) => body.run_at ?? body.delay_s),
+    ["2027-03-01T08:00:00Z", "2027-03-01T08:00:00Z", 86_400.5],
+  );
+  await assert.rejects(jobs.create("q", 1, { delayS: Temporal.Duration.from({ months: 1 }) }), RangeError);
 });

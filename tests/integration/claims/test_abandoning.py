@@ -109,3 +109,9 @@ def test_a_forked_child_does_not_abandon_the_claims_of_its_parent(monkeypatch):
     monkeypatch.setattr("os.getpid", lambda: -1)
     own = claims.add()
     assert claims.take_all() == [own]
+
+
+async def test_a_bad_claim_id_in_the_body_is_told_its_form():
+    async with serving() as api:
+        response = await api.call("POST", "/v1/claims:abandon", {"claim_id": "short"})
+    assert response.status == 400 and "must be a random text of 16 to 64 letters" in response.json["detail"]

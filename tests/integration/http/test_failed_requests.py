@@ -61,3 +61,12 @@ async def test_a_rejected_upload_is_freed():
         task = await disconnect(served, wire)
         gc.collect()
         assert task() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("path", "remedy"), [(b"/v1/jobs:batch", "split it"), (b"/v1/blobs", "store large data elsewhere")])
+async def test_only_a_batch_that_is_too_large_is_told_to_split(path, remedy):
+    async with serving() as served:
+        wire = await served.wire()
+        wire.send(b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 99999999\r\n\r\n" % path)
+        assert remedy in (await wire.answer()).json["detail"]

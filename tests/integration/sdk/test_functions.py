@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from typing import Any
 
+import pydantic
 import pytest
 
 from tests.integration.sdk.test_task_api import has_status, until
@@ -132,11 +134,20 @@ def takes_app(app: App): ...
 def needs_argument(day): ...
 
 
+type Json = int | list[Json]
+
+
+def takes_recursive(value: Json): ...
+def takes_json_value(value: pydantic.JsonValue): ...
+
+
 @pytest.mark.parametrize(
     ("function", "options", "problem"),
     [
         (takes_job, {}, "call current_job"),
         (takes_app, {}, "parameter app's type cannot be used: App has no JSON decoding"),
+        (takes_recursive, {}, "annotate it as Any"),
+        (takes_json_value, {}, "annotate it as Any"),
         (needs_argument, {"every_s": 60}, "give every parameter a default"),
         (needs_argument, {"max_attempts": 1}, r"use retry=RetryPolicy\(max_attempts="),
         (needs_argument, {"autoretry_for": (OSError,)}, "use retry_on"),
@@ -320,3 +331,13 @@ def test_eager_mode_runs_jobs_in_place_without_a_node(caller):
             call(year, date(2000, 1, 1))
         assert year.task.cancel_blocking(job_key="k") == 0
     assert app._producer.eager is None
+
+
+@App().function
+def double(number: int) -> int:
+    return 2 * number
+
+
+def test_a_function_is_pickled_by_its_name_and_its_options_stay_apart():
+    assert pickle.loads(pickle.dumps(double)) is double
+    assert (double.options(delay_s=5).new(1).delay_s, double.new(1).delay_s) == (5, None)

@@ -189,3 +189,25 @@ def test_the_app_sets_the_default_for_plain_functions_only() -> None:
     assert app.task("a")(worker_tasks.square).kind is Kind.PROCESS
     assert app.task("b", processes=False)(worker_tasks.square).kind is Kind.THREAD
     assert app.task("c")(worker_tasks.quick).kind is Kind.COROUTINE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [True, False])
+def test_an_around_hooks_yield_returns_the_functions_result(server: FakeServer, is_async: bool) -> None:
+    app, seen = app_of(server), []
+
+    @app.around
+    def plain(_job):
+        seen.append((yield))
+
+    @app.around
+    async def asynchronous(_job):
+        seen.append((yield))
+
+    async def in_loop(_job):
+        return (7,)
+
+    app.task("mail")(in_loop if is_async else lambda _job: (7,))
+    with running(app):
+        assert server.wait_report(server.add("mail"))["result"] == [7]
+    assert seen == [(7,), (7,)]

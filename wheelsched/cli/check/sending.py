@@ -115,7 +115,7 @@ def _import_apprise() -> Any:
     try:
         import apprise
     except ImportError:
-        raise _usage("--notify-file needs Apprise; install the extra wheelsched[notify], or run: pip install 'apprise>=2.4,<3'") from None
+        raise _usage("--notify-file needs Apprise; install the extra wheelsched[notify], or run: pip install 'apprise>=2.5,<3'") from None
     logging.getLogger("apprise").propagate = False
     return apprise
 

@@ -27,7 +27,7 @@ from msgspec.structs import astuple, replace
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge
 from wheelsched.core.json_depth import is_deeper
 from wheelsched.core.json_lone_surrogates import decode_with_halves
-from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
+from wheelsched.core.limits import BATCH_ITEMS_MAX, CLAIM_ID_FORM, DEPTH_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.schemas import enums
 from wheelsched.core.schemas.nulls import type_of, without_nulls
 from wheelsched.core.schemas.problem import Fault, refuse
@@ -352,6 +352,9 @@ def explain(message: str, body: bytes, model: type[Struct]) -> Fault:
         return _fault(steps, f"{_place(steps)}: {what}")
     place = f"a name in {_place(steps)}" if in_key else _place(steps)
     kind, rest = expected[1], expected[2]
+    if rest.startswith(" matching regex "):
+        form = f"be {CLAIM_ID_FORM}" if steps[-1:] == ["claim_id"] else "match " + rest.removeprefix(" matching regex ")
+        return _fault(steps, f"{place} {_shown(value)} must {form}")
     bound = _BOUND.search(rest)
     if bound is None:
         kinds = " or ".join(_TYPE_NAMES.get(word, word) for word in kind.split(" | "))

@@ -67,6 +67,15 @@ class Function(Generic[A, R]):
     def __repr__(self) -> str:
         return f"<Function {self.task._title}>"
 
+    def __reduce__(self) -> str:
+        """Pickle it by its name, as a plain function is, so that it can be passed to a process pool."""
+        return self._function.__qualname__
+
+    def __copy__(self) -> Self:
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
