@@ -22,7 +22,7 @@ from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOut
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 from wheelsched.testing.direct import DirectTransport
 from wheelsched.testing.node import work_off
-from wheelsched.worker import App, Job
+from wheelsched.worker import App, Job, current_job
 
 ADMIN_TOKEN = "admin-" + "t" * 40
 # Blocking clients get this address, but `open_site` hands their requests to the node without a socket.
@@ -126,19 +126,22 @@ class Cell:
     def now_s(self):
         return self.site.cluster.loop.time()
 
-    def register(self, kind=Any, *, fails=False, **options):
-        """Give the queue a handler, which notes each payload in `received`. It is a function if the route enqueues calls."""
+    def register(self, kind=Any, *, fails=False, body=None, **options):
+        """Give the queue a handler, which notes each payload in `received`. It is a function if the route enqueues calls.
 
-        def receive(value):
-            self.received.append(value)
+        With `body`, it awaits `body(job)`, and notes that result instead.
+        """
+
+        async def receive(value):
+            self.received.append(await body(current_job()) if body else value)
             if fails:
                 raise RuntimeError("as the test wants")
 
         async def function(value: kind) -> None:
-            receive(value)
+            await receive(value)
 
         async def handler(job: Job[kind]) -> None:
-            receive(job.payload)
+            await receive(job.payload)
 
         if self.route.is_call:
             self.function = self.app.function(self.queue, name="handle", **options)(function)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.observed import observed
 from wheelsched.client import BatchFailed
-from wheelsched.core.errors import JobFinished
+from wheelsched.core.errors import JobFinished, WaitEnded
 from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.core.schemas.enums import FINAL
 from wheelsched.scheduler.running.leases import CALL_GRACE_MS
@@ -253,6 +253,102 @@ async def priority(cell):
     await cell.enqueue({"payload": "second", "priority": "bulk"}, {"payload": "first", "priority": "critical"})
     await asyncio.sleep(2)
     assert names_in(await cell.run_all(1)) == ["first", "second"]
+
+
+# Waits and signals.
+
+
+def register_wait(cell, timeout_s):
+    """Give the queue a handler that runs a step, and then receives the signal `paid`. Return the list of the step's calls."""
+    calls = []
+
+    async def body(job):
+        await job.step("reserve", lambda: calls.append(job.job_id))
+        return await job.wait_for("paid", timeout_s=timeout_s)
+
+    cell.register(body=body)
+    return calls
+
+
+async def put_to_sleep(cell):
+    """Let the next job wait for the signal `paid`, with a worker's requests, and return its attempt."""
+    attempt = await cell.claim()
+    await cell.client.request("POST", f"/v1/attempts/{attempt.lease}:wait", {"name": "paid", "timeout_s": 3_600})
+    await cell.client.request("POST", f"/v1/attempts/{attempt.lease}:release", {"delay_s": 1})
+    return attempt
+
+
+@rule()
+async def signal(cell):
+    calls = register_wait(cell, 3_600)
+    await cell.enqueue({})
+    job_id = await cell.work()
+    assert await cell.try_claim(3) is None
+    assert [await cell.client.jobs.signal(job_id, "paid", value) for value in (1, 2)] == [True, False]
+    assert await cell.status(await cell.work()) == "SUCCEEDED"
+    assert (cell.received, calls) == ([1], [job_id])
+
+
+@rule()
+async def early_signal(cell):
+    register_wait(cell, 3_600)
+    await cell.enqueue({})
+    attempt = await cell.claim()
+    await cell.client.jobs.signal(attempt.job_id, "paid", 1)
+    await cell.client.release(attempt.lease)
+    await cell.work()
+    assert cell.received == [1]
+
+
+@rule()
+async def wait_timeout(cell):
+    calls = register_wait(cell, 4)
+    await cell.enqueue({})
+    job_id = await cell.work()
+    assert await cell.try_claim(3.5) is None
+    await asyncio.sleep(1)
+    with pytest.raises(WaitEnded):
+        await cell.client.jobs.signal(job_id, "paid")
+    assert await cell.status(await cell.work()) == "SUCCEEDED"
+    assert (cell.received, calls) == ([None], [job_id])
+
+
+@rule("start_deadline_s", "timeout_s")
+async def wait_outlasts_deadlines(cell):
+    await cell.enqueue({"start_deadline_s": 3, "timeout_s": 3})
+    sleeper = await put_to_sleep(cell)
+    assert await cell.try_claim(8) is None
+    await cell.client.jobs.signal(sleeper.job_id, "paid")
+    assert [attempt.job_id for attempt in await cell.run_all(1)] == [sleeper.job_id]
+
+
+@rule("retry", "delays_s")
+async def wait_earns_attempts(cell):
+    await cell.enqueue({"retry": {"delays_s": [1, 3]}})
+    await cell.end(await cell.claim(), "retryable_failure")
+    await cell.client.jobs.signal((await put_to_sleep(cell)).job_id, "paid")
+    await expect_retries_after(cell, [1, 3])
+
+
+@rule("job_key", "max_concurrency_per_key")
+async def sleeper_frees_key(cell):
+    await cell.client.queues.put(cell.queue, max_concurrency_per_key=1)
+    await cell.enqueue({"job_key": "k"}, {"job_key": "k"})
+    sleeper, running = await put_to_sleep(cell), await cell.claim()
+    await cell.client.jobs.signal(sleeper.job_id, "paid")
+    assert await cell.try_claim(2) is None
+    await cell.end(running)
+    assert (await cell.claim()).job_id == sleeper.job_id
+
+
+@rule("job_key", "ordered_keys")
+async def sleeper_keeps_order(cell):
+    await cell.client.queues.put(cell.queue, ordered_keys=True)
+    await cell.enqueue(*({"payload": name, "job_key": "k"} for name in ("first", "second")))
+    sleeper = await put_to_sleep(cell)
+    assert await cell.try_claim(3) is None
+    await cell.client.jobs.signal(sleeper.job_id, "paid")
+    assert names_in(await cell.run_all()) == ["first", "second"]
 
 
 # Content.

@@ -15,15 +15,16 @@ class NoMeaning(NamedTuple):
     reason: str
 
 
-OWN_RETRIES = "retry_policy exact_delays retry_period"
+OWN_RETRIES = "retry_policy exact_delays retry_period wait_earns_attempts"
 DEFAULT_RETRIES = "queue_policy function_policy"
 RETENTIONS = "retention dead_retention"
 REPEATS = "idempotency_key key_outlasts_retention"
 CONFLICTS = "keep replace replace_payload longest_delay replaced_job_stays_gone"
-KEY_LIMITS = "key_concurrency key_rate fair_keys key_order"
+KEY_LIMITS = "key_concurrency key_rate fair_keys key_order sleeper_frees_key sleeper_keeps_order"
+WAITS = "signal early_signal wait_timeout wait_outlasts_deadlines wait_earns_attempts sleeper_frees_key sleeper_keeps_order"
 CONTENT = "value_details labels large_payload large_result private_queue masked_target"
 ATTEMPTS = f"{OWN_RETRIES} {DEFAULT_RETRIES} timeout"
-ALL = f"{ATTEMPTS} start_deadline {RETENTIONS} {REPEATS} {CONFLICTS} {KEY_LIMITS} delay priority {CONTENT}"
+ALL = f"{ATTEMPTS} start_deadline {RETENTIONS} {REPEATS} {CONFLICTS} {KEY_LIMITS} delay priority {WAITS} {CONTENT}"
 
 
 def cells(*parts):
@@ -66,27 +67,36 @@ TABLE = {
         _EVERY_RULE,
         ("function_policy value_details", NoMeaning("No Python handler runs a callback.")),
         ("large_result", NoMeaning("Only the start of a receiver's response is kept.")),
+        (WAITS, NoMeaning("Only a worker's handler can start a wait.")),
+        ("early_signal", Rejected("a callback, which cannot wait")),
     ),
     "outbox": cells(_EVERY_RULE),
     "celery": cells(
         _EVERY_RULE,
         (f"{OWN_RETRIES} {DEFAULT_RETRIES}", NoMeaning("Celery retries a task itself, with a new message.")),
         ("start_deadline", NoMeaning("Celery's worker applies a task's `expires`.")),
+        (WAITS, NoMeaning("A Celery task has no waits.")),
         ("value_details", NoMeaning("Celery's serializer writes the arguments.")),
         (f"{RETENTIONS} key_outlasts_retention {CONFLICTS} labels masked_target", NoMeaning("Celery has no such option.")),
     ),
     "console": cells(
         _EVERY_RULE,
-        ("retry_policy retry_period timeout start_deadline masked_target", NoMeaning("The form has no such field.")),
+        (
+            "retry_policy retry_period timeout start_deadline wait_outlasts_deadlines masked_target",
+            NoMeaning("The form has no such field."),
+        ),
         ("value_details", NoMeaning("The form takes JSON text.")),
         ("large_payload", Rejected("payload has .* bytes")),
     ),
     "flow": cells(
         _EVERY_RULE,
         (f"{OWN_RETRIES} replaced_job_stays_gone", Rejected("retry does not apply to a job that has tasks")),
-        ("timeout start_deadline masked_target", Rejected("does not apply to a job that has tasks")),
-        ("key_order", Rejected("flows cannot be ordered")),
-        ("key_concurrency key_rate fair_keys", NoMeaning("These limit claims, and a flow is never claimed. Its tasks have no key.")),
+        ("timeout start_deadline wait_outlasts_deadlines masked_target", Rejected("does not apply to a job that has tasks")),
+        ("key_order sleeper_keeps_order", Rejected("flows cannot be ordered")),
+        (
+            "key_concurrency key_rate fair_keys sleeper_frees_key",
+            NoMeaning("These limit claims, and a flow is never claimed. Its tasks have no key."),
+        ),
         ("labels", NoMeaning("A flow's labels are its own, and its tasks have theirs.")),
     ),
     "flow_task": cells(*_IN_A_FLOW),
@@ -105,7 +115,7 @@ TABLE = {
     "child_with_key": cells(
         _EVERY_RULE,
         (CONFLICTS, Rejected("a child cannot keep or replace")),
-        ("key_order", Rejected("ordered_keys")),
+        ("key_order sleeper_keeps_order", Rejected("ordered_keys")),
         (f"{RETENTIONS} key_outlasts_retention", NoMeaning("A child stays while its parent is open. The route `child` closes it.")),
     ),
     "scheduled_run": cells(*_TEMPLATE),
