@@ -5,7 +5,7 @@ docs/contributing/correctness.md says how to run it.
 | file | job |
 | --- | --- |
 | `actions.py` | What happens to the application. Add an action here. |
-| `trials.py`, `option_actions.py`, `batch_actions.py` | The actions that try a job's own options, each in a queue of its own. |
+| `trials.py`, `option_actions.py`, `batch_actions.py`, `wait_actions.py` | The actions that try one feature, each in a queue of its own. |
 | `audit.py` | The rules. It reads only the record and the provider's books. |
 | `record.py`, `faults.py` | The record that all processes append to, and the faults that wait for a handler. |
 | `deployment.py`, `processes.py` | The nodes, the tenants and the application's processes. |

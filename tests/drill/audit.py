@@ -66,6 +66,10 @@ class Run:
         first = next((event.kind for event in self.events if event.kind in ("reported", "released", "interrupted")), None)
         return first in ("reported", "released")
 
+    def is_in_wait(self) -> bool:
+        """Return whether the run has reached a wait that it has not passed."""
+        return [event.kind for event in self.events if event.kind in ("waiting", "waited")][-1:] == ["waiting"]
+
     def steps(self, state: str) -> set[str]:
         return {event.step for event in self.events if event.kind == "step" and event.state == state}
 
@@ -172,7 +176,7 @@ def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
     if earlier.outcome("reported") in ("succeeded", "fatal_failure", "cancelled"):
         return None
     if earlier.has("released"):
-        return "graceful shutdown"
+        return "wait" if earlier.is_in_wait() else "graceful shutdown"
     causes = {"raised": "retry after an error", "stopped": "timeout or lost lease", None: "worker or receiver died"}
     return causes.get(earlier.outcome("ended"), "outcome was lost")
 
@@ -304,6 +308,28 @@ def health_raised_no_warning(evidence: Evidence) -> Iterator[Finding]:
                 yield Finding("a warning in the healthy phase", event.name, event.text)
 
 
+def waits_ended_in_one_way(evidence: Evidence) -> Iterator[Finding]:
+    """11. Each wait gave every run the same result: its accepted signal, or else a timeout that was not early."""
+    for due in evidence.of_kind["waits_due"]:
+        for name in due.names:
+            events = [event for event in evidence.of_job[due.job] if event.name == name]
+            passed = [event for event in events if event.kind == "waited"]
+            seen = {event.value for event in passed}
+            accepted = {event.value for event in events if event.kind == "signalled" and event.is_accepted}
+            rejected = {event.value for event in events if event.kind == "signalled" and not event.is_accepted}
+            detail = f"{name} gave {seen or 'nothing'}, accepted {accepted or 'nothing'} and rejected {rejected or 'nothing'}"
+            if len(seen) != 1:
+                yield Finding("a wait ended in two ways" if seen else "a wait was skipped", due.job, detail)
+            elif accepted - seen:
+                yield Finding("an accepted signal was not seen", due.job, detail)
+            elif seen - accepted - {None} or seen & rejected:
+                yield Finding("a wait got a signal that was not accepted", due.job, detail)
+            elif seen == {None}:
+                began = next(event for event in events if event.kind == "waiting")
+                if (early_s := began.at + began.timeout_s - passed[0].at) > ROUNDING_S:
+                    yield Finding("a wait timed out early", due.job, f"{name} by {early_s:.3f} s")
+
+
 def was_overloaded(evidence: Evidence) -> bool:
     """Return whether a warning of the healthy phase shows that some process had stalled, which can cause any other warning."""
     return any(_STALL_WARNINGS.search(event.text) for event in evidence.of_kind["warned"])
@@ -320,6 +346,7 @@ RULES: Final[tuple[Callable[[Evidence], Iterator[Finding]], ...]] = (
     options_held,
     batches_kept_jobs_apart,
     health_raised_no_warning,
+    waits_ended_in_one_way,
 )
 
 

@@ -16,6 +16,9 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `step` | run, `step`, `state` | A step was `started` or `saved`, or its result was `rejected`. |
 | `effect`, `interrupted` | run, `step` | A step did work that is not idempotent, or was told to stop while it ran. |
 | `effects_due` | `job`, `steps` | The job has finished, so each of these steps must have had its effect. |
+| `waiting`, `waited` | run, `name`, `timeout_s` or `value` | A handler reached a wait, or passed it. The value of a timeout is None. |
+| `signalled` | `job`, `name`, `value`, `is_accepted` | A node said that this value is the first, or else that it will never be seen. |
+| `waits_due` | `job`, `names` | The job has finished, so it must have passed each of these waits. |
 | `entry_started`, `entry_applied` | `account`, `number`, `token` | A handler began or applied a numbered entry of an account. |
 | `entries_due` | `account`, `count` | The account's jobs have finished, so this many entries must have been applied. |
 | `batch` | `queue`, `runs`, `max_size`, `raises` | A batch handler was called. Each of its runs is a job, a token and an attempt. |

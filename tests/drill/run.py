@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 # Importing a module registers its actions.
-from tests.drill import batch_actions, celery_actions, incidents, ledger_actions, option_actions, step_actions  # noqa: F401
+from tests.drill import batch_actions, celery_actions, incidents, ledger_actions, option_actions, step_actions, wait_actions  # noqa: F401
 from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment

@@ -35,6 +35,14 @@ def batch(*jobs, is_suspect=False, raises=False):
     return event("batch", job=None, runs=[[job, 1, is_suspect] for job in jobs], max_size=2, raises=raises)
 
 
+def wait(*results, accepted=(), rejected=(), timeout_s=0):
+    """Return the events of a finished job whose runs got these results from one wait."""
+    signals = [event("signalled", name="paid", value=value, is_accepted=True) for value in accepted]
+    signals += [event("signalled", name="paid", value=value, is_accepted=False) for value in rejected]
+    passed = [event("waited", 20, name="paid", value=value) for value in results]
+    return [event("waiting", 20, name="paid", timeout_s=timeout_s), *signals, *passed, event("waits_due", names=["paid"])]
+
+
 def parent_and_child(outcome):
     child = [started(5, 1, job="child"), event("ended", 5, job="child", outcome=outcome)]
     return [event("children_due", job="parent", children=["child"]), *child, started(6, 1, job="parent")]
@@ -125,6 +133,13 @@ VIOLATIONS = [
     (9, "a batch handler got an attempt twice", [batch("a", "b"), batch("a")], []),
     (9, "a batch handler got an attempt twice", [batch("a", raises=True), batch("a")], []),
     (9, "a batch handler got an attempt twice", [batch("a", "b", raises=True), batch("a", "b")], []),
+    (11, "a wait was skipped", wait(), []),
+    (11, "a wait ended in two ways", wait(None, "a", accepted="a"), []),
+    (11, "an accepted signal was not seen", wait(None, accepted="a"), []),
+    (11, "an accepted signal was not seen", wait("a", accepted="ab"), []),
+    (11, "a wait got a signal that was not accepted", wait("a"), []),
+    (11, "a wait got a signal that was not accepted", wait("a", accepted="a", rejected="a"), []),
+    (11, "a wait timed out early", wait(None, timeout_s=1), []),
 ]
 
 
@@ -158,6 +173,8 @@ ALLOWED = {
     "a replaced job that was retried before its successor started": [event("replaced", successor="b"), started(25, 1, job="b")],
     "warnings on a busy machine": [event("warned", text="[warning] backup_gap"), event("warned", text="[warning] peers_slow")],
     "a declined refund": [event("warned", text="ERROR job job_1 in queue transfer is dead after attempt 1: HTTP Error 402")],
+    "a repeated signal, and another value": wait("a", "a", accepted="aa", rejected="b", timeout_s=1),
+    "a signal after the timeout": wait(None, None, rejected="a"),
     "a promised result": [event("checked", problem="a backfill missed runs", expected=4, found=4)],
     "a failed batch whose jobs run alone": [batch("a", "b", raises=True), batch("a", raises=True), batch("b"), batch("c", is_suspect=True)],
 }
@@ -171,6 +188,13 @@ def test_what_the_guarantees_allow_breaks_no_rule(events):
 def test_repeats_are_counted_by_cause():
     evidence = evidence_of([event("released", 20), started(30, 2), started(40, 3)])
     assert repeats_by_cause(evidence) == {"retry after an error": 1, "graceful shutdown": 1, "worker or receiver died": 1}
+
+
+def test_a_release_counts_as_a_wait_only_until_the_run_has_passed_that_wait():
+    second = [event("waiting", 20), event("released", 20)]
+    third = [started(30, 2), event("waiting", 30), event("waited", 30), event("released", 30)]
+    evidence = evidence_of([*second, *third, started(40, 2)])
+    assert repeats_by_cause(evidence) == {"retry after an error": 1, "wait": 1, "graceful shutdown": 1}
 
 
 def test_a_failure_shows_the_actions_and_the_history_of_the_job():

@@ -7,11 +7,13 @@
 | `sleep_s` | It sleeps, and notices no timeout. |
 | `fail` | `retry` raises an error. `fatal` ends the job, and so does `until let go` until then. |
 | `fail`, in a batch | `once` fails the job's first attempt, and `fatal` ends it. `whole call` makes the handler raise a fatal error. |
+| `waits` | The task `waiting` waits for each of these names in turn, with its timeout in seconds. Steps come between them. |
 """
 
 import asyncio
 import os
 import time
+from functools import partial
 
 from tests.drill import faults
 from tests.drill.record import Record
@@ -66,6 +68,23 @@ def daily(job):
     record_start(job)
     record.add("ended", **run_of(job), outcome="raised")
     raise ConnectionError("raised by the drill")
+
+
+async def run_step(job, name):
+    await job.step(name, partial(record.add, "step", **run_of(job), step=name, state="started"))
+    record.add("step", **run_of(job), step=name, state="saved")
+
+
+@app.task(QUEUE, name="waiting")
+async def waiting(job):
+    record_start(job)
+    for name, timeout_s in job.payload["waits"].items():
+        await run_step(job, f"before {name}")
+        record.add("waiting", **run_of(job), name=name, timeout_s=timeout_s)
+        value = await job.wait_for(name, timeout_s=timeout_s)
+        record.add("waited", **run_of(job), name=name, value=value)
+    await run_step(job, "last")
+    record.add("ended", **run_of(job), outcome="returned")
 
 
 def outcome_in_batch(job):
