@@ -869,7 +869,11 @@ class Writer:
         lease = self._start(job_id)
         self.enter(DATA, c.BeginWait(*lease, "nap", 1_000), c.ReleaseLease(*lease, delay_ms=1))
         self._now_ms += 1_000
-        self.enter(DATA, c.BeginWait(*self._start(job_id), "nap", 1_000), c.SignalJob(job_id, "a", "nap", b"4", 100))
+        self.enter(DATA, c.BeginWait(*(lease := self._start(job_id)), "nap", 1_000), c.SignalJob(job_id, "a", "nap", b"4", 100))
+        self.enter(DATA, c.BeginWait(*lease, "late", 1_000), c.ReleaseLease(*lease, delay_ms=1))
+        self._now_ms += 1_000
+        self.enter(DATA, c.SignalJob(job_id, "a", "late", b"5", 100))
+        self._start(job_id)
 
     def _earn_attempts(self) -> None:
         """Save a step in the second attempt, use up the rest with counted snoozes, and redrive the job."""

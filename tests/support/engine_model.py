@@ -239,6 +239,8 @@ class ModelGroup:
             return "", job.values[wait] == value
         if wait in job.values or job.deadlines.get(wait, self.stamp + 1) <= self.stamp:
             self.reached.add("a signal is late")
+            if job.status not in (FINAL - {S.DEAD}) | {S.CANCEL_REQUESTED}:
+                job.values[wait] = b"null"
             return "wait-ended", False
         if job.status in (FINAL - {S.DEAD}) | {S.CANCEL_REQUESTED}:
             return "job-finished", False

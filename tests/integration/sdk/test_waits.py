@@ -129,6 +129,16 @@ async def test_a_late_signal_is_rejected_and_the_wait_times_out(node):
         await node.client.jobs.signal(job_id, "other")
 
 
+async def test_a_rejected_signal_is_not_accepted_later_by_a_clock_that_is_behind(node):
+    job_id = await start(node, app := checkout())
+    await node.advance(s=DAY_S)
+    for step_s in (0, -0.2):
+        await node.step_wall_clock(s=step_s)
+        with pytest.raises(WaitEnded):
+            await node.client.jobs.signal(job_id, "paid")
+    assert await outcome(node, app, job_id) == ("SUCCEEDED", None)
+
+
 async def test_a_dead_job_keeps_a_signal_for_its_redrive(node):
     def broken(job):
         raise Fatal("a bug")
