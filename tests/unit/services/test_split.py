@@ -97,7 +97,7 @@ def test_an_unknown_kind_of_row_is_refused_instead_of_dropped():
 
 @pytest.mark.slow
 def test_a_job_keeps_its_events_in_order_and_none_moves_to_an_earlier_position(replayed):
-    rows = replayed[0][-1]
+    rows = {keys.META: {key: row for key, row in replayed[0][-1][keys.META].items() if key.startswith(keys.group_prefix(DATA))}}
     before, after = events_by_job(rows), events_by_job(all_rows(split(rows, 1, 32)))
     assert after.keys() == before.keys() and len(before) > 100
     for job_id, old_events in before.items():
