@@ -50,11 +50,10 @@ def test_all_addresses_are_tried_within_the_timeout(dropping, monkeypatch, count
 
 
 def test_a_client_passes_addresses_that_are_down_in_one_try(dropping, refusing, monkeypatch):
-    # Tried in turn, the first address would use up the deadline.
-    monkeypatch.setattr("wheelsched.client.transport.CONNECT_S_MAX", 3600)
     with FakeServer() as server:
-        resolve_to(monkeypatch, dropping, refusing, ("127.0.0.1", int(server.url.rpartition(":")[2])))
-        with Client("http://localhost", retries=0) as client:
+        # Tried in turn for 5 seconds each, these addresses would outlast the deadline.
+        resolve_to(monkeypatch, *[dropping] * 3, refusing, ("127.0.0.1", int(server.url.rpartition(":")[2])))
+        with Client("http://localhost", retries=0, enqueue_timeout_s=12) as client:
             assert client.jobs.create("mail").job_id in server.jobs
 
 
