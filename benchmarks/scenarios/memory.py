@@ -4,7 +4,7 @@ The nodes read their limits from stand-ins for a cgroup's files, and nothing enf
 
 - `small`: a node with 384 MiB and one with 2 GiB take turns at completing two million jobs each.
 - `level`: the same two nodes complete 1,000 jobs a second each for an hour, which shows where their memory levels off.
-- `retries`: 2,000 retries a second pile up under 384 MiB until `wheelsched check` warns. Then they are cancelled.
+- `retries`: 2,000 retries a second pile up within a long horizon under 384 MiB, until `wheelsched check` warns. Then they are cancelled.
 - `release`: the lateness of precise jobs, two a second, while the memory of a burst of large requests is returned.
 - `waiting`: the memory that each kind of waiting job takes on its leader, after a restart.
 """
@@ -67,8 +67,8 @@ def start(node: Node, limit_mib: int) -> None:
 
 
 @contextmanager
-def limited_node(limit_mib: int) -> Iterator[Node]:
-    with running_node(_SETTINGS, start=False) as node:
+def limited_node(limit_mib: int, **scheduler: float) -> Iterator[Node]:
+    with running_node(_SETTINGS | {f"scheduler.{name}": value for name, value in scheduler.items()}, start=False) as node:
         start(node, limit_mib)
         yield node
 
@@ -140,13 +140,13 @@ async def pile_up_retries(node: Node, limit_mib: int) -> int:
     count = 0
     async with connections(node.port, 1) as (line,):
         while not warns(node) and process_bytes(node.pid) < limit_mib * MIB:
-            await asyncio.gather(fail_jobs(line, BATCH, DAY_S), asyncio.sleep(0.5))
+            await asyncio.gather(fail_jobs(line, BATCH, DAY_S / 2), asyncio.sleep(0.5))
             count += BATCH
     return count
 
 
 def measure_retries(limit_mib: int, job_count: int) -> list[Figure]:
-    with limited_node(limit_mib) as node:
+    with limited_node(limit_mib, horizon_s=DAY_S) as node:  # A retry beyond the horizon takes no memory.
         run_loop(complete_jobs(node, job_count))  # to fill the caches
         figures = [Figure("used before the retries", process_bytes(node.pid) / MIB, "MiB")]
         count = run_loop(pile_up_retries(node, limit_mib))

@@ -177,7 +177,7 @@ class Dispatcher:
             hold,
             lambda *arguments: self._fair_keys.new_ready_queue(*arguments),
         )
-        self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
+        self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s, store.spill_path)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
         self.beat = NodeBeat(clock, 0 if isinstance(clock, VirtualClock) else settings.beat_ms)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
@@ -162,6 +163,11 @@ class Store(Protocol):
     @property
     def is_congested(self) -> bool:
         """True if flushes or compactions are so far behind that more new jobs would soon make every write block."""
+        ...
+
+    @property
+    def spill_path(self) -> Path | None:
+        """The path of a temporary file on the data disk for what a leader cannot keep in memory, or None if there is no disk."""
         ...
 
     @property

@@ -42,6 +42,7 @@ class MemoryStore(WriteBufferedStore):
         self.disk_free_bytes = 1 << 40
         self.writable = True
         self.has_ample_room = True
+        self.spill_path = None
         self.is_congested = False
         self.spare_bytes = 0
         self.must_stop = False

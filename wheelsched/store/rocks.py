@@ -456,6 +456,10 @@ class RocksStore(WriteBufferedStore):
         return self._disk.writable
 
     @property
+    def spill_path(self) -> Path | None:
+        return self._directory.db_path / "spill.tmp"
+
+    @property
     def has_ample_room(self) -> bool:
         return self._disk.has_ample_room
 

@@ -41,6 +41,7 @@ from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 SLICE_ROWS = 500
+SLICE_RETRIES = 100
 # Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.
 SLICE_BYTES = 2 * 1024 * 1024
 SLICE_ROWS_MIN = 8
@@ -251,6 +252,10 @@ class TimerLoader:
             marks[group] = until_ms
 
     def _load_slice(self, group: int, lane: int) -> None:
+        if retry_count := self._timers.load_distant(group, lane, SLICE_RETRIES):
+            self._on_timers()
+        if retry_count == SLICE_RETRIES:
+            return  # The range stays unread, so that the other retries follow.
         if rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
             if lane == TimingLane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
@@ -308,8 +313,8 @@ class TimerLoader:
         return None if row is None else decode_state(row)
 
     def next_row_ms(self) -> int | None:
-        """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock must not jump past it."""
-        found = []
+        """Return the earliest due time that has not been loaded yet, or None. A virtual clock must not jump past it."""
+        found = [] if (retry_ms := self._timers.distant.first_ms()) is None else [retry_ms]
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             for group in self._led:
                 start = keys.job_range(group, lane, self._timers.loaded_ms[lane][group])

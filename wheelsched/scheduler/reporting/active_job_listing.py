@@ -21,6 +21,7 @@ from wheelsched.scheduler.timers.wheels import Timers
 
 # How many jobs are examined before yielding to the event loop, which takes about a millisecond.
 _AT_ONCE = 2_000
+_FROM_DISK_AT_ONCE = 500
 
 
 class ActiveJobLister:
@@ -53,7 +54,7 @@ class ActiveJobLister:
         """
         _, serial, job_id = keys.parse_place(sort_key)
         group = group_of(job_id, self._group_count)
-        return self._leases.get(job_id) is not None or self._timers.details_of(group, serial) is not None
+        return self._leases.get(job_id) is not None or self._timers.has_details(group, serial)
 
     async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
         """Yield batches of the jobs that have one of `statuses`, as their sort keys in the queue index (`keys.place`).
@@ -63,10 +64,11 @@ class ActiveJobLister:
 
         The keys are in no particular order, and may include jobs that have changed since the call. The cost is O(leased + retrying + held).
         """
-        # Copy both lists without awaiting in between, so that a job that moves from one to the other is not missed.
+        # Copy the lists without awaiting in between, so that a job that moves from one to another is not missed.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
         wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # indexed by `OverflowTimerRecord.retry`
         all_details = {group: self._timers.all_details(group) for group in groups} if any(wanted_of) else {}
+        distant = self._timers.distant.begin_listing(groups if Status.RETRYING in statuses else (), tenant, queue)
         is_any = Status.RUNNING in statuses
         for start in range(0, len(leased), _AT_ONCE):
             yield [
@@ -90,3 +92,10 @@ class ActiveJobLister:
                     and queue in ("", details.queue.name)
                 ]
                 await pace(tenant)
+        while (retries := self._timers.distant.read(distant, _FROM_DISK_AT_ONCE)) is not None:
+            yield [
+                keys.place(retry.fire_at_ms, retry.serial, retry.job_id)
+                for retry in retries
+                if retry.queue.tenant == tenant and queue in ("", retry.queue.name)
+            ]
+            await pace(tenant)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from wheelsched.model.fan_out import is_closed_parent, is_open_parent
@@ -18,12 +19,15 @@ from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.structures import TimingWheel, WheelSet
+from wheelsched.scheduler.timers.distant_retries import DistantRetries
 from wheelsched.scheduler.timers.running_flows import RunningFlowTracker
 from wheelsched.scheduler.timers.upcoming_occurrences import UpcomingOccurrenceIndex
 
 # The most records that one sweep returns. About 64 wheels share this budget, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
 SWEEP_DETAILS_MAX = 2_048
+# Once a group has this many overflow records, its retries beyond the horizon go to disk. A node with few retries thus needs no file.
+SPILL_FROM_COUNT = 64
 _NEXT, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.BUFFERED)
 # The timer's kind is in the low byte of the record's flags, at this offset.
 _FLAGS_AT = 20
@@ -84,7 +88,7 @@ class Timers:
     later job is left to the loader.
     """
 
-    def __init__(self, group_count: int, now_ms: int, occurrence_lead_s: int = 0) -> None:
+    def __init__(self, group_count: int, now_ms: int, occurrence_lead_s: int = 0, spill_path: Path | None = None) -> None:
         self._group_count = group_count
         # The flexible wheels are a set of their own, because they stand still during a burst of precise jobs.
         self._sets = WheelSet(_FLEXIBLE * group_count, now_ms), WheelSet(group_count, now_ms)
@@ -95,6 +99,7 @@ class Timers:
         self._details: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
+        self.distant = DistantRetries(spill_path)
         self.flows = RunningFlowTracker()
         self.upcoming = UpcomingOccurrenceIndex(occurrence_lead_s)
 
@@ -121,6 +126,7 @@ class Timers:
         for waiting in self._next:
             waiting.clear()
         for group in range(self._group_count):
+            self.distant.clear_group(group)
             self.flows.clear_group(group)
             self.upcoming.clear_group(group)
 
@@ -131,6 +137,7 @@ class Timers:
                 details.queue.retrying[details.priority] -= 1
         self._details[group].clear()
         self._next[group].clear()
+        self.distant.clear_group(group)
         self.upcoming.clear_group(group)
         self.flows.clear_group(group)
         for rank, lane in enumerate(LANE_OF_RANK):
@@ -151,8 +158,8 @@ class Timers:
     def add(self, group: int, state: JobState, queue: QueueState) -> None:
         """Set the timer of a waiting job.
 
-        A job that is due at or after `loaded_ms` is skipped, because `TimerLoader` sets its timer later. A retry is never skipped. A flow
-        that is already running needs no timer, and is only added to `flows`.
+        A job that is due at or after `loaded_ms` is skipped, because `TimerLoader` sets its timer later. Such a retry may go to
+        `distant` instead. A flow that is already running needs no timer, and is only added to `flows`.
         """
         if is_running_flow(state):
             self.flows.add(group, state, queue)
@@ -164,7 +171,11 @@ class Timers:
         kind = KIND_RETRY if state.status == Status.RETRYING else KIND_HELD if state.held else KIND_JOB
         if kind != KIND_JOB:
             self._forget_details(group, state.serial)
+            self.distant.remove(group, state.serial)
             retry = kind == KIND_RETRY
+            if retry and not state.held and due_ms >= self.loaded_ms[state.lane][group] and len(self._details[group]) >= SPILL_FROM_COUNT:
+                self.distant.add(group, state, queue)
+                return
             width = 0 if run is None else run.flow_width
             details = OverflowTimerRecord(
                 state.job_id,
@@ -192,6 +203,16 @@ class Timers:
         wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 
+    def load_distant(self, group: int, lane: int, count: int) -> int:
+        """Set the timers of up to `count` retries on disk that are now due before `loaded_ms`. Return how many there were."""
+        retries = self.distant.take_due(group, lane, self.loaded_ms[lane][group], count)
+        wheel = self._wheels[(_FLEXIBLE if lane else _RETRIES) * self._group_count + group]
+        for _, serial, _, due_ms, job_id, version, fire_at_ms, priority, is_callback, queue in retries:
+            self._details[group][serial] = OverflowTimerRecord(job_id, version, fire_at_ms, priority, queue, True, serial)
+            queue.retrying[priority] += 1
+            wheel.add(due_ms, serial, version, timer_flags(queue.number, priority, KIND_RETRY, is_callback))
+        return len(retries)
+
     def add_records(self, group: int, lane: int, records: bytes) -> None:
         """Add timers in bulk, given as packed records.
 
@@ -210,6 +231,8 @@ class Timers:
             return
         due_ms = due_at_ms(state)
         if due_ms >= self.loaded_ms[state.lane][group] and state.status != Status.RETRYING:
+            return
+        if state.status == Status.RETRYING and self.distant.remove(group, state.serial):
             return
         if state.status == Status.RETRYING or state.held:
             self._forget_details(group, state.serial)
@@ -230,8 +253,12 @@ class Timers:
         """Return the extra timer data of a retry or of a job that must be fired by id, or None for any other job."""
         return self._details[group].get(serial) or self._next[group].get(serial)
 
+    def has_details(self, group: int, serial: int) -> bool:
+        """Return whether a job has extra timer data, in memory or on disk."""
+        return self.details_of(group, serial) is not None or self.distant.has(group, serial)
+
     def all_details(self, group: int) -> list[OverflowTimerRecord]:
-        """Return the extra timer data of a group's retries that are not due yet, and of its jobs that must be fired by id."""
+        """Return the extra timer data of a group's retries in memory that are not due yet, and of its jobs that must be fired by id."""
         return [*self._details[group].values(), *self._next[group].values()]
 
     def take_next(self, group: int, records: bytes) -> list[OverflowTimerRecord]:

@@ -134,13 +134,15 @@ class MemoryConsistencyCheck:
         if status_of(state, watermark_ms) == Status.QUEUED:
             if self._caps.has_parked(state) or self._large_keys.has_unsorted(group):
                 return False  # parked behind its cap, or about to be
+            if state.status == Status.RETRYING and self._timers.distant.has(group, state.serial):
+                return False  # the loader has yet to set its timer
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state) and not self._firing.may_hold(group, state)
         is_buffered = state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
             return False  # it needs no timer, or `OccurrenceLoop` is already handling it
         if due_at_ms(state) <= self._timers.hand_ms and (self._settled_ms(group) <= due_at_ms(state) or self._firing.is_firing(group)):
             return False  # swept, and its `Fire` is in flight
-        return self._timers.details_of(group, state.serial) is None
+        return not self._timers.has_details(group, state.serial)
 
     def _was_passed_over(self, state: JobState) -> bool:
         queue = self._queues.ensure(state.tenant, state.queue)
