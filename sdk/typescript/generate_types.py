@@ -45,6 +45,7 @@ LIMITS: Final = (
     "RETRY_KEY_PREFIX",
     "STEP_BLOBS_MAX",
     "STEPS_INLINE_BYTES",
+    "WAIT_NAME_LENGTH_MAX",
     "WAIT_S_MAX",
 )
 _PRIMITIVES: Final = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean", "null": "null"}

@@ -153,6 +153,10 @@ def test_the_client_and_the_worker_work_with_a_real_node(project: Path, url: str
     assert "\n# fail 0\n" in run("node", "--test-reporter=tap", "real-node.js", cwd=project)
 
 
+def test_jobs_sleep_and_wait_for_signals_on_a_real_node(project: Path, url: str) -> None:
+    assert "\n# fail 0\n" in run("node", "--test-reporter=tap", "real-waits.js", cwd=project)
+
+
 async def test_named_jobs_blobs_and_large_integers_pass_both_ways(project: Path, url: str) -> None:
     app = App()
 

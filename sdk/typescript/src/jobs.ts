@@ -6,7 +6,7 @@ import { type BulkFilter, type BulkOptions, type BulkTotals, type BulkVerb, chan
 import { checkPlain, encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { createOnce, sealNewPayload } from "./envelope-repeats.js";
-import { failOnRead, sealWork, unsealBytes, unsealResponse } from "./envelopes.js";
+import { failOnRead, sealBytes, sealWork, unsealBytes, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
 import { BatchFailedError, CodecError, JobFailedError, WaitTimeoutError } from "./errors.js";
 import { addAllChildren, createWhenRoom, type FanOut, isOverQuota, slotLenderFinders } from "./fan-out.js";
@@ -14,7 +14,7 @@ import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./ge
 import type * as api from "./generated/models.js";
 import { withNameLabels } from "./job-names.js";
 import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
-import { parse } from "./json.js";
+import { parse, stringify } from "./json.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
 import { checkOptionNames } from "./known-options.js";
 import { lacksResultBlob, withResult } from "./large-results.js";
@@ -307,9 +307,20 @@ export class Jobs<Payloads = AnyPayloads> {
     return found;
   }
 
-  /** Makes a SCHEDULED or RETRYING job due now. */
+  /** Makes a SCHEDULED or RETRYING job due now, or ends the snooze or backoff that follows a running attempt. It never ends a wait. */
   async run(job: JobRef): Promise<Job> {
     return this.#transport.json("POST", `${pathOf(job)}:run`, this.#transport.jobChange());
+  }
+
+  /**
+   * Ends the job's wait `name` with `value`, even before it begins. Returns false if an earlier signal has another value, which stays.
+   *
+   * Throws `WaitEndedError` or `JobFinishedError` if the job will never see a signal with this name.
+   */
+  async signal(job: JobRef, name: string, value: unknown = true): Promise<boolean> {
+    const body = `{"name":${stringify(name ?? null)},"value":${sealBytes(this.#transport.codec, stringify(value))}}`;
+    const options = { body, deadline: this.#transport.newDeadline() };
+    return (await this.#transport.json<api.SignalInfo>("POST", `${pathOf(job)}:signal`, options)).isFirst;
   }
 
   /** Runs a DEAD job again. A parent takes the dead children along that it needs, or with `when: "ended"` runs without them. */

@@ -22,4 +22,5 @@ export const PROGRESS_BYTES_MAX = 4096;
 export const RETRY_KEY_PREFIX = "wheelsched-retry:";
 export const STEPS_INLINE_BYTES = 8192;
 export const STEP_BLOBS_MAX = 2000;
+export const WAIT_NAME_LENGTH_MAX = 128;
 export const WAIT_S_MAX = 60;

@@ -6,6 +6,7 @@ import { NAME_LABEL } from "../job-names.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import type { JobFilter } from "../jobs.js";
 import { stringify } from "../json.js";
+import { checkOptionNames } from "../known-options.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
@@ -50,6 +51,16 @@ export interface ActiveJob<Payload = unknown>
    * cannot succeed, even if the handler returns.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
+  /** Pauses the job without using a slot or an attempt. It works like `waitFor`, so a signal ends it early. */
+  sleep(name: string, durationS: number): Promise<void>;
+  /**
+   * Waits for `jobs.signal` without using a slot or an attempt. Returns the signal's value, or `undefined` after the timeout, which
+   * counts from when the job first gets here. An attempt may use each `name` once.
+   *
+   * If the job has to wait, this throws `StoppedError`, and the handler later runs again from the top. So put all work before it in steps.
+   * A wait inside a step, or beside a step or another wait, makes the job DEAD.
+   */
+  waitFor<Value = unknown>(name: string, options: { timeoutS: number }): Promise<Value | undefined>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */
   upstream<Result = unknown>(task: string): Promise<Result | undefined>;
   /** For a parent, iterates over its children in order of creation, with their results. */
@@ -71,7 +82,8 @@ export interface JobServices {
   reportProgress(token: string, json: string): void;
   log(token: string, level: LogLevel, message: string): void;
   /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. */
-  store(token: string, checkpoint?: string): Promise<void>;
+  store(token: string, checkpoint?: string, hasNewStep?: boolean): Promise<void>;
+  waitFor(token: string, name: string, timeoutS: number): Promise<unknown>;
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
   stepBlobs(token: string): StepBlobs;
@@ -94,7 +106,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       leaseToken,
       new Checkpoints(
         claimed.checkpoint,
-        (json) => services.store(leaseToken, json),
+        (json, hasNewStep) => services.store(leaseToken, json, hasNewStep),
         () => services.stepBlobs(leaseToken),
       ),
     );
@@ -128,6 +140,13 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
         services.warn(leaseToken, `repeats step ${JSON.stringify(name.slice(0, 100))}, although only its save has failed`);
       const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, run, save)));
       return harmless(stepping) as Promise<Awaited<Result>>;
+    },
+    sleep: (name: string, durationS: number) => harmless(services.waitFor(leaseToken, name, durationS).then(() => {})),
+    waitFor<Value>(name: string, options: { timeoutS: number }) {
+      if (typeof options !== "object" || options === null)
+        throw new TypeError('a wait needs a timeout, as in job.waitFor("paid", { timeoutS: 60 })');
+      checkOptionNames("waitFor", options, { timeoutS: true });
+      return harmless(services.waitFor(leaseToken, name, options.timeoutS)) as Promise<Value | undefined>;
     },
     async upstream<Result>(task: string) {
       if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);

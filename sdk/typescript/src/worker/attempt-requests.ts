@@ -1,12 +1,12 @@
-/** Sends an attempt's own requests: its acknowledgement, its checkpoints, its log and its release. */
+/** Sends an attempt's own requests: its acknowledgement, its checkpoints, its waits, its log and its release. */
 
 import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { InvalidRequestError, StaleLeaseError } from "../generated/errors.js";
-import type { AttemptInfo, HeartbeatResults, ReleaseRequest } from "../generated/models.js";
+import type { AttemptInfo, HeartbeatResults, ReleaseRequest, WaitInfo, WaitRequest } from "../generated/models.js";
 import { performance, sleep } from "../real-time.js";
-import { bodyOf, segment, type Transport } from "../transport.js";
+import { bodyOf, type CallOptions, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
 import { StoppedError } from "./outcomes.js";
 import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
@@ -22,20 +22,36 @@ const LOG_TIMEOUT_S = 2;
 let checkpointCount = 0;
 
 /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. Throws `StoppedError` if the handler must stop. */
-export async function store(transport: Transport, attempt: Attempt, leaseS: number, checkpoint?: string): Promise<void> {
-  const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
+export async function store(
+  transport: Transport,
+  attempt: Attempt,
+  leaseS: number,
+  checkpoint?: string,
+  hasNewStep = false,
+): Promise<void> {
   const body = checkpoint === undefined ? undefined : `{"state":${sealBytes(transport.codec, checkpoint)}}`;
-  const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount) };
-  const beganMs = performance.now();
+  const newStep = hasNewStep ? { "Wheelsched-New-Step": "1" } : {};
+  const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount), ...newStep };
   // The job has to run again, which an acknowledgement would prevent.
   if (checkpoint === undefined && attempt.hasSkippedStep) throw new StoppedError(attempt.stopReason ?? "shutdown");
+  const verb = checkpoint === undefined ? "acknowledge" : "checkpoint";
+  const { cancelRequested } = await sendWhileLeased<AttemptInfo>(transport, attempt, leaseS, verb, { body, headers });
+  attempt.isAcknowledged ||= checkpoint === undefined;
+  if (cancelRequested) attempt.stop("cancelled");
+  if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");
+}
+
+/** Starts a wait, and returns the job's waits that have ended. */
+export function beginWait(transport: Transport, attempt: Attempt, leaseS: number, request: WaitRequest): Promise<WaitInfo> {
+  return sendWhileLeased(transport, attempt, leaseS, "wait", { body: encode(request) });
+}
+
+/** Repeats a request after temporary errors. Throws `StoppedError` once the lease is lost. */
+async function sendWhileLeased<T>(transport: Transport, attempt: Attempt, leaseS: number, verb: string, options: CallOptions): Promise<T> {
+  const beganMs = performance.now();
   while (attempt.stopReason !== "lease-lost" && attempt.phase !== "ended") {
     try {
-      const { cancelRequested } = bodyOf<AttemptInfo>(await transport.call("POST", path, { body, headers }));
-      attempt.isAcknowledged ||= checkpoint === undefined;
-      if (cancelRequested) attempt.stop("cancelled");
-      if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");
-      return;
+      return bodyOf<T>(await transport.call("POST", `/v1/attempts/${segment(attempt.token)}:${verb}`, options));
     } catch (error) {
       if (error instanceof StaleLeaseError) {
         attempt.stop("lease-lost");

@@ -10,7 +10,8 @@ import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
 import type { HandlerCalls } from "./handler-calls.js";
 import type { JobLog } from "./job-log.js";
-import { FatalError, StoppedError, type StopReason } from "./outcomes.js";
+import { FatalError, Snooze, StoppedError, type StopReason } from "./outcomes.js";
+import type { Waits } from "./waits.js";
 
 // How long a handler may run on after it was stopped, before its slot is given to another job. After a cancellation there is no such
 // limit, because the attempt still belongs to this worker and a success would count.
@@ -24,6 +25,7 @@ const ABORT_DELAY_MS = 5_000;
 const LOOK_AGAIN_MS = 20;
 // Work that obeys the signal ends within about this long.
 const REACTION_MS = 150;
+const OVERLAP = "a wait cannot run inside a step, or beside a step or another wait, because it suspends the whole job; wait in turn";
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
@@ -61,6 +63,11 @@ export class Attempt {
   log: JobLog | undefined;
   /** Present once the handler has used a step or saved a checkpoint. */
   checkpoints: Checkpoints | undefined;
+  /** Present once the handler has slept or waited. */
+  waits: Waits | undefined;
+  isAskingForWait = false;
+  /** The error with which the attempt ends, whatever the handler makes of the `StoppedError` that unwinds it. */
+  #verdict: Error | undefined;
   /** Present while the job is in a batch. A listener on the signal would count as the handler's seeing the abort. */
   onStop: ((reason: StopReason) => void) | undefined;
   #deadlineMs = 0;
@@ -115,6 +122,7 @@ export class Attempt {
     } catch (error) {
       ending = { type: "threw", error };
     }
+    if (this.#verdict) ending = { type: "threw", error: this.#verdict };
     if (this.phase === "running" && this.#steps?.size) {
       this.phase = "winding-up";
       const steps = this.#steps;
@@ -140,11 +148,14 @@ export class Attempt {
     const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false, isSaving: false };
     this.#steps.add(step);
     try {
+      if (this.isAskingForWait) this.#verdict = new FatalError(OVERLAP);
+      if (this.#verdict && !step.outer) throw this.suspend(this.#verdict, step);
       if (this.stopReason && !this.#isAborted) await this.#abortAfterOtherSteps(step);
       if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
-      if (step.hasSkippedStep || this.#mayHaveCaughtAbort()) throw new StoppedError(this.stopReason ?? "shutdown");
+      if (step.hasSkippedStep || this.#mayHaveCaughtAbort())
+        throw new StoppedError(this.stopReason ?? (this.#verdict ? "waiting" : "shutdown"));
       step.isSaving = true;
       return await save(returned);
     } catch (error) {
@@ -152,11 +163,29 @@ export class Attempt {
         this.hasSkippedStep ||= this.phase === "running"; // A handler that has ended did not need the step.
         if (step.outer) step.outer.hasSkippedStep = true;
       }
-      throw error;
+      throw error instanceof Snooze ? this.suspend(error, step) : error; // The handler must not take it for the step's failure.
     } finally {
       this.#steps.delete(step);
       this.#onStepEnded?.();
     }
+  }
+
+  /** Throws unless the handler may start a wait, or go on after one. */
+  admitWait(): void {
+    if (this.isAskingForWait || this.#steps?.size) this.#verdict = new FatalError(OVERLAP);
+    if (this.#verdict) throw this.suspend(this.#verdict);
+  }
+
+  /**
+   * Decides how the attempt ends, unless that is already decided, and returns the error that unwinds the handler.
+   *
+   * Handlers use the signal to tell a stop from a failure, so this aborts it, unless that would cut another step in half.
+   */
+  suspend(verdict: Error, own = currentStep.getStore()): StoppedError {
+    this.#verdict ??= verdict;
+    for (let step = own; step; step = step.outer) step.hasSkippedStep = true;
+    if ([...(this.#steps ?? [])].every((step) => step.hasSkippedStep)) this.#abortOnce("waiting");
+    return new StoppedError("waiting");
   }
 
   /** Whether a step that returns now may have caught the abort. One that has outlasted the abort and its handler has not. */

@@ -9,7 +9,8 @@ import type { ActiveJob, Handler } from "./active-job.js";
 import { FatalError, isError, StoppedError } from "./outcomes.js";
 
 /** A job in a batch. Its handler may be called twice with it, so it can neither save steps nor acknowledge. */
-export interface BatchJob<Payload = unknown> extends Omit<ActiveJob<Payload>, "step" | "saveCheckpoint" | "acknowledge"> {
+export interface BatchJob<Payload = unknown>
+  extends Omit<ActiveJob<Payload>, "step" | "saveCheckpoint" | "acknowledge" | "sleep" | "waitFor"> {
   /** Aborted if this job is cancelled, times out or loses its lease, or if the worker's grace period ends. */
   readonly signal: AbortSignal;
 }
@@ -63,14 +64,21 @@ export function batch<Payload = AnyPayloads[string]>(handler: BatchHandler<Paylo
   const definition = { handler: handler as BatchHandler, maxSize, maxWaitS };
   batching.isUsed = true;
   return (active, signal) => {
-    const job = Object.assign(active, { signal, step: unavailable, saveCheckpoint: unavailable, acknowledge: unavailable });
+    const job = Object.assign(active, {
+      signal,
+      step: unavailable,
+      saveCheckpoint: unavailable,
+      acknowledge: unavailable,
+      sleep: unavailable,
+      waitFor: unavailable,
+    });
     const join = batching.joins.get(signal);
     return join ? join(definition, job) : callAlone(definition, job); // A test may call the handler without a worker.
   };
 }
 
 function unavailable(): never {
-  throw new TypeError("steps, checkpoints and acknowledge are not available in a batch; use a handler that takes one job");
+  throw new TypeError("waits, steps, checkpoints and acknowledge are not available in a batch; use a handler that takes one job");
 }
 
 export type Settled = PromiseSettledResult<unknown>;

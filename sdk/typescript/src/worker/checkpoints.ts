@@ -17,7 +17,7 @@ const FALLBACK_BYTES = PAYLOAD_BYTES_DEFAULT / 2;
 export class Checkpoints {
   /** The checkpoint's JSON, as the node has it. */
   #saved: string;
-  readonly #send: (json: string) => Promise<void>;
+  readonly #send: (json: string, hasNewStep: boolean) => Promise<void>;
   readonly #blobs: () => StepBlobs;
   readonly #freeNumbers: Iterator<number, undefined>;
   readonly #stepNames = new Set<string>();
@@ -27,7 +27,7 @@ export class Checkpoints {
   hasUnsavedState = false;
   #lastSave: Promise<unknown> = Promise.resolve();
 
-  constructor(checkpoint: unknown, send: (json: string) => Promise<void>, blobs: () => StepBlobs) {
+  constructor(checkpoint: unknown, send: (json: string, hasNewStep: boolean) => Promise<void>, blobs: () => StepBlobs) {
     this.#saved = stringify(checkpoint ?? null);
     this.#blobs = blobs;
     this.#freeNumbers = freeBlobNumbers(this.#saved);
@@ -124,7 +124,7 @@ export class Checkpoints {
         const state = this.#stateWithSteps();
         const losses = lost && { step_losses: { ...state.step_losses, [name]: lost } };
         return stringify({ ...state, steps: { ...state.steps, [name]: kept }, ...losses });
-      });
+      }, true);
       this.unsavedSteps.delete(name);
       return stepResult(name, value, loss);
     } catch (error) {
@@ -134,10 +134,10 @@ export class Checkpoints {
   }
 
   /** Saves what `build` returns once the earlier saves have ended, so that an older checkpoint never replaces a newer one. */
-  #saveInOrder(build: () => string | Promise<string>): Promise<void> {
+  #saveInOrder(build: () => string | Promise<string>, hasNewStep = false): Promise<void> {
     const saving = this.#lastSave.then(async () => {
       const json = await build();
-      await this.#send(json);
+      await this.#send(json, hasNewStep);
       this.#saved = json;
     });
     this.#lastSave = saving.catch(() => {});

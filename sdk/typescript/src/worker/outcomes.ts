@@ -45,13 +45,14 @@ export class Snooze extends Error {
   }
 }
 
-export type StopReason = "cancelled" | "timeout" | "shutdown" | "lease-lost";
+export type StopReason = "cancelled" | "timeout" | "shutdown" | "lease-lost" | "waiting";
 
 const STOP_MESSAGES: Record<StopReason, string> = {
   cancelled: "the job was cancelled",
   timeout: "the attempt exceeded the job's timeout",
   shutdown: "the worker is shutting down",
   "lease-lost": "the lease was lost, and another worker may have the job",
+  waiting: "the job has to wait, and its handler will run again; rethrow this error",
 };
 
 /** The `reason` of a handler's aborted signal. */
