@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine, NewJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.client.values import to_plain
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
@@ -142,7 +141,7 @@ async def perform(
         checkpoint_raw=msgspec.Raw(encode_json(checkpoint)),
         redelivered=attempt > 1,
     )
-    link = LocalLink("always", {name: encode_json(to_plain(value)) for name, value in (signals or {}).items()})
+    link = LocalLink("always", {name: encode_json(value) for name, value in (signals or {}).items()})
     task = task._for_job(claimed) if isinstance(task, Router) else task
     return await run_attempt(task, claimed, cancel_requested=cancel_requested, link=link)
 

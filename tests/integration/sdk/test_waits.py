@@ -252,6 +252,17 @@ async def test_a_handler_cannot_skip_a_wait_by_catching_it(node):
     assert (await outcome(node, app, job_id), calls) == (("SUCCEEDED", "done"), ["ship"])
 
 
+async def test_a_step_that_swallows_the_snooze_of_an_inner_step_is_not_saved(node):
+    def poll():
+        raise Snooze(60, count=False)
+
+    async def handler(job):
+        await job.step("outer", lambda: asyncio.gather(job.step("poll", poll), return_exceptions=True))
+
+    job = await node.client.jobs.get(await start(node, app_of(handler)))
+    assert (job.status, job.attempt, job.checkpoint) == ("RETRYING", 0, None)
+
+
 async def test_running_a_sleeping_job_does_not_end_or_extend_its_wait(node):
     job_id = await start(node, app := checkout())
     until = (await node.client.jobs.get(job_id)).next_attempt_at

@@ -24,7 +24,7 @@ from wheelsched.worker.attempt.current import CURRENT, local_claim, local_job
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.execution.pool_process import _event_loop
-from wheelsched.worker.outcomes import Suspended, deciding_error, succeeded
+from wheelsched.worker.outcomes import Stopped, deciding_error, succeeded
 from wheelsched.worker.tasks.batch_task import BatchTask, only_result
 from wheelsched.worker.tasks.task import Kind, Task
 
@@ -107,7 +107,7 @@ class _EagerClient:
         try:
             end = succeeded(claimed.lease_token, await self._run(task, job))
         except BaseException as error:
-            if job._signs.verdict is None or not isinstance(deciding_error(error), Suspended):
+            if job._signs.verdict is None or not isinstance(deciding_error(error), Stopped):
                 raise
         finally:
             CURRENT.reset(token)
