@@ -12,6 +12,7 @@ from tests.harness.history import instant_ms
 from tests.sim.feature_mix.shared_keys import SharedKeys
 from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
 from tests.sim.feature_mix.surroundings import Restart, SecondTenant
+from tests.sim.feature_mix.waits import Waits
 from wheelsched.core.instants import format_instant
 from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.model.states import Outcome
@@ -1007,4 +1008,5 @@ FEATURES: Final = (
     SecondTenant,
     Restart,
     SharedKeys,
+    Waits,
 )
