@@ -296,6 +296,27 @@ async def test_a_parent_counts_and_lists_its_children_and_is_closed(node: TestNo
     await expect(page.get_by_role("heading", level=1)).to_contain_text("shop.send_summary QUEUED")
 
 
+async def test_a_sleeping_job_shows_its_wait_and_its_earned_attempts_and_can_be_signalled(node: TestNode, page: Page) -> None:
+    async def wait():
+        (claimed,) = await node.client.claim("q")
+        return claimed.lease_token, await node.client._begin_wait(claimed.lease_token, "approval", 3_600)
+
+    job = await node.client.jobs.create("q", retry={"max_attempts": 3})
+    (claimed,) = await node.client.claim("q")
+    await node.client.complete(claimed.lease_token, "retryable_failure", retry_after_s=0)
+    await node.client.release((await wait())[0], delay_s=1)
+    user = await visit(page, node, f"jobs/{job.job_id}", "it waits for the signal 'approval', or until", "with 1 earned by progress")
+    await expect(page.get_by_role("button", name="Run now")).to_have_count(0)
+    await user.press("Signal…")
+    await page.get_by_label("Value").fill("null")
+    await user.press("Send signal")
+    await user.sees("needs a value other than null")
+    await page.get_by_label("Value").fill("[9007199254740993]")
+    await user.press("Send signal")
+    await user.sees("Sent the signal.", "signalled")
+    assert (await wait())[1] == {"approval": b"[9007199254740993]"}
+
+
 async def test_markup_and_control_characters_in_a_task_its_log_and_its_traceback_stay_text(node: TestNode, page: Page) -> None:
     job = await node.client.jobs.create("q", labels={"task": ODD})
     await node.client.schedules.put("odd", "other", cron="@daily", labels={"task": ODD})

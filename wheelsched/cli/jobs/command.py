@@ -20,7 +20,17 @@ from wheelsched.cli.shared.batch_requests import count_failed, each, lines_of, o
 from wheelsched.cli.shared.callback_options import callback_options
 from wheelsched.cli.shared.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.shared.node_client import BatchItemResult
-from wheelsched.cli.shared.options import DURATION, KEY, TIME, CommandContext, given_options, limit_option, remote_options, work_options
+from wheelsched.cli.shared.options import (
+    DURATION,
+    JSON,
+    KEY,
+    TIME,
+    CommandContext,
+    given_options,
+    limit_option,
+    remote_options,
+    work_options,
+)
 from wheelsched.cli.shared.output import print_notice, short, short_error
 from wheelsched.client import JobFailed
 from wheelsched.core.error_line import error_line
@@ -154,6 +164,26 @@ def _with_defaults(text: bytes, job: dict[str, Any], defaults: dict[str, str]) -
     if not missing:
         return text
     return b"%b%b%b" % (json.dumps(missing, separators=(",", ":")).encode()[:-1], b"," if job else b"", text[1:])
+
+
+@jobs.command()
+@click.argument("job_id")
+@click.argument("name")
+@click.option("--value", type=JSON, metavar="JSON", help="What the wait returns. The default is true. Use @FILE to read a file.")
+@remote_options
+def signal(session: CommandContext, job_id: str, name: str, value: bytes | None) -> None:
+    """End a job's wait or sleep, even before it begins.
+
+    The first value wins. It is sent as it is, without an application's codec.
+
+    \b
+    Example:
+      wheelsched jobs signal job_01j9x2m4r8t6v0c3e5g7k9n1p4 approval --value '{"approved": true}'
+    """
+    job_id = full_id(session, job_id)
+    response = session.remote.call_json(session.client.jobs.signal, job_id, name, True if value is None else value)
+    earlier = "" if response["is_first"] else " already, with another value, which stays"
+    session.output.result(response, f"{job_id} has the signal {name}{earlier}")
 
 
 @jobs.command()
@@ -352,6 +382,8 @@ def cancel(session: CommandContext, job_ids: tuple[str, ...], if_not_started: bo
 @remote_options
 def run(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
     """Run SCHEDULED or RETRYING jobs now.
+
+    For a running job, this ends the snooze or backoff that follows its attempt. To end a wait, use `jobs signal`.
 
     \b
     Example:

@@ -7,20 +7,22 @@ import { ActionButton } from "./dialogs.js";
 import { defineAction, fieldError } from "./draft.js";
 import { CancelFlowButton } from "./flow-actions.js";
 import { fromInput, relative, secondsBetween, time, viewerZone } from "./format.js";
-import { instantField, priorityField } from "./inputs.js";
+import { instantField, parseJson, priorityField } from "./inputs.js";
 import { OPTIONS, optionFields, optionsOf } from "./job-fields.js";
+import { objectText } from "./json-text.js";
 import { waitsForChildren } from "./pages/jobs.js";
 import { Time, html } from "./parts.js";
 
 export function JobActions({ job }) {
   const { job_id, queue, status } = job;
   const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
-  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren(job));
+  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && (waitsForChildren(job) || job.waiting_for));
   const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
   const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
   const isChangeable = ["SCHEDULED", "QUEUED"].includes(status) && !waitsForChildren(job);
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
   return html`
+    ${job.waiting_for && html`<${ActionButton} action=${SIGNAL} subject=${job}>Signal…<//>`}
     ${job.close_by && html`<${ActionButton} action=${CLOSE} subject=${job}>Close…<//>`}
     ${isChangeable && html`<${ActionButton} action=${EDIT} subject=${job}>Edit…<//>`}
     ${isChangeable && html`<${ActionButton} action=${RESCHEDULE} subject=${job}>Reschedule…<//>`}
@@ -37,6 +39,29 @@ const CLOSE = defineAction("close-parent", {
   body: () =>
     html`<p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>`,
   submit: (_, { send, subject }) => send("POST", `jobs/${subject.job_id}:close`, {}).then(() => "Closed the parent."),
+});
+
+/** Returns a signal's value as it was typed, so that a large number keeps its digits. */
+function signalText(typed) {
+  if (parseJson(typed) === null) throw new Error("A signal needs a value other than null, such as true.");
+  return typed;
+}
+
+const SIGNAL = defineAction("signal-job", {
+  needs: "produce",
+  title: "Signal the job",
+  verb: "Send signal",
+  fields: () => ({
+    value: { label: "Value", value: "true", rows: 4, spellcheck: false, hint: "JSON. It is sent without an application's codec.", parse: signalText },
+  }),
+  body: ({ subject }, fields) => html`
+    <p>This ends the wait “<bdi>${subject.waiting_for}</bdi>”, and the job continues at once. It cannot be undone.</p>
+    ${fields()}
+  `,
+  async submit({ value }, { send, subject: { job_id, waiting_for } }) {
+    const { is_first } = await send("POST", `jobs/${job_id}:signal`, objectText({ value }, { name: waiting_for }));
+    return is_first ? "Sent the signal." : "The job already had this signal, and keeps its other value.";
+  },
 });
 
 const loadJob = ({ job_id }) => get(`jobs/${job_id}`);

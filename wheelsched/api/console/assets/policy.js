@@ -57,8 +57,9 @@ export function retention({ retention_s, dead_retention_s }, settings) {
 }
 
 /** Counts a job's attempts as its retry policy does, which is from its last redrive. */
-export function attemptsUsed({ attempt, attempt_base = 0, retry }) {
+export function attemptsUsed({ attempt, attempt_base = 0, earned_attempts = 0, retry }) {
   const used = attempt - attempt_base;
-  const text = retry.for_s == null ? `${number(used)} of ${number(Math.max(used, retry.max_attempts))}` : number(used);
-  return html`${text}${attempt_base > 0 && html`<small>and ${number(attempt_base)} before a redrive</small>`}`;
+  const text = retry.for_s == null ? `${number(used)} of ${number(Math.max(used, retry.max_attempts + earned_attempts))}` : number(used);
+  const earned = earned_attempts > 0 && retry.for_s == null && html`<small>with ${number(earned_attempts)} earned by progress</small>`;
+  return html`${text}${earned}${attempt_base > 0 && html`<small>and ${number(attempt_base)} before a redrive</small>`}`;
 }

@@ -140,6 +140,8 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
     close_deadline: "dead: it was not closed in time",
     children_failed: "dead: some of its children did not succeed",
     run: `made due${by}`,
+    signalled: `signalled${by}`,
+    new_input: "woken, because its input has changed",
     redrive: `redriven${by}`,
     cancel: `${to === "CANCELLED" ? "cancelled" : "asked to stop"}${by}`,
     succeeded: "succeeded",

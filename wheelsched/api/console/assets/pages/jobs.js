@@ -56,7 +56,7 @@ export const waitsForChildren = ({ status, close_by, children }) => status === "
 function when(job) {
   if (waitsForChildren(job)) return "after its children";
   const { status, fire_at, next_attempt_at, started_at, finished_at } = job;
-  const unfinished = { RETRYING: ["next", next_attempt_at], RUNNING: ["started", started_at ?? fire_at] }[status] ?? ["due", fire_at];
+  const unfinished = { RETRYING: [job.waiting_for ? "waits until" : "next", next_attempt_at], RUNNING: ["started", started_at ?? fire_at] }[status] ?? ["due", fire_at];
   const [word, at] = finished_at ? ["ended", finished_at] : unfinished;
   return html`${word} <${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`;
 }
