@@ -37,6 +37,7 @@ def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int
     one, three = run_seed(seed), run_seed(seed, node_count=3)
     assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --seed {seed} --seeds 1 --transcript"
     assert one.transcript == three.transcript
+    assert one.checked.keys() >= {"a wait gets its first signal, or else times out", "a signal moves no other job"}
     # A cluster needs an object store for `payload_ref`.
     assert set().union(*one.options) == set(JobCreate.__struct_fields__) - {"payload_ref"}
 

@@ -39,7 +39,7 @@ def test_why_names_the_wait_and_signal_ends_it(node, call):
         code, text = jobs("signal", job_id, "approval")
         assert (code, "another value" in text) == (0, True)
         assert json.loads(jobs("signal", job_id, "other", "--json")[1]) == {"is_first": True}
-        assert wait(client, "other")[1].strip() == b'{"ended":{"approval":{"n":1.10},"other":true}}'
+        assert wait(client, "other")[1].strip() == b'{"ended":{"approval":{"n": 1.10},"other":true}}'
 
 
 def test_run_ends_the_snooze_of_a_running_job(node, call):

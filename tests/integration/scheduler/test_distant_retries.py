@@ -1,11 +1,13 @@
 """Retries and sleepers beyond the horizon are on disk, and are still counted, listed, changed and started like any others."""
 
+import asyncio
 import tracemalloc
 
 import pytest
 from msgspec.structs import replace
 
 from tests.harness.checks import check_audit, check_depth
+from tests.harness.cluster import open_test_cluster
 from tests.harness.node import open_test_node
 from tests.sim.simulate_node import run_seed
 from tests.support.builders import an_id
@@ -78,6 +80,37 @@ async def test_a_listing_finds_each_retry_once_while_they_move_to_memory():
 @pytest.mark.parametrize("seed", range(6))
 def test_a_node_that_spills_every_retry_agrees_with_the_model(seed):
     run_seed(seed, steps=150)
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_sleepers_keep_their_signals_and_deadlines_across_a_failover():
+    async def claim_and_wait(node_id):
+        ended = {}
+        while jobs := (await cluster.call(node_id, "POST", "/v1/queues/q:claim", {"max": 100, "wait_s": 1}))["jobs"]:
+            for job in jobs:
+                attempt = f"/v1/attempts/{job['lease_token']}"
+                response = await cluster.call(node_id, "POST", f"{attempt}:wait", {"name": "paid", "timeout_s": 60})
+                ended[job["job_id"]] = response["ended"]
+                verb, body = ("complete", {"outcome": "succeeded"}) if response["ended"] else ("release", {"delay_s": 1})
+                await cluster.call(node_id, "POST", f"{attempt}:{verb}", body)
+        return ended
+
+    async with open_test_cluster(3, scheduler={"horizon_s": 10}) as cluster:
+        await cluster.wait_for_format()
+        job_ids = [(await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"}))["job_id"] for _ in range(12)]
+        assert await claim_and_wait(1) == {job_id: {} for job_id in job_ids}
+        lost = max(cluster.nodes, key=lambda node_id: len(cluster.face(node_id).dispatcher.timers.distant))
+        await cluster.call(lost, "POST", f"/v1/jobs/{job_ids[0]}:signal", {"name": "paid", "value": 7})
+        cluster.isolate(lost)
+        await asyncio.sleep(15)
+        other = cluster.others(lost)[0]
+        await cluster.call(other, "POST", f"/v1/jobs/{job_ids[1]}:signal", {"name": "paid", "value": 7})
+        assert await claim_and_wait(other) == {job_id: {"paid": 7} for job_id in job_ids[:2]}
+        counts = [len(cluster.face(node_id).dispatcher.timers.distant) for node_id in (lost, *cluster.others(lost))]
+        assert (counts[0], sum(counts)) == (0, 10)
+        await asyncio.sleep(45)
+        assert await claim_and_wait(other) == {job_id: {"paid": None} for job_id in job_ids[2:]}
 
 
 class Queue:

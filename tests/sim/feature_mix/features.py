@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from itertools import cycle, takewhile
 from typing import Any, Final
@@ -482,6 +483,7 @@ class RetryPeriods(Feature):
 
     async def set_up(self) -> None:
         self.changed: list[Job] = []
+        self.format_9_from_ms = math.inf
 
     def vary(self, body: dict[str, Any]) -> None:
         # A callback is retried without a pause, so its number of attempts would depend on the nodes.
@@ -492,13 +494,33 @@ class RetryPeriods(Feature):
         if "for_s" in job["retry"] and job["started_at"] and job["status"] in ("QUEUED", "RETRYING", "DEAD"):
             self.changed.append(job)
 
+    def _period_start_ms(self, job: Job, events: list[dict[str, Any]]) -> int:
+        """Return when a job's period began. A new wait starts it again at the next failure, and uncounted snoozes move it."""
+        start_ms, claimed_ms, snoozed_ms, failed_ms = job.ms("started_at"), 0, 0, 0
+        for event in events:
+            at_ms, detail = instant_ms(event["at"]), event["detail"]
+            if detail == "redrive":
+                start_ms, snoozed_ms, failed_ms = job.ms("started_at"), 0, at_ms
+            elif detail == "claim":
+                claimed_ms = at_ms
+            elif detail == "snoozed" or detail in FAILURES:
+                start_ms += claimed_ms - snoozed_ms if snoozed_ms else 0
+                snoozed_ms = at_ms if detail == "snoozed" and at_ms >= self.format_9_from_ms else 0
+            if detail in FAILURES:
+                start_ms = at_ms if any(failed_ms < wait_ms <= at_ms for wait_ms in job.new_waits_ms) else start_ms
+                failed_ms = at_ms
+        return start_ms
+
     async def on_step(self) -> None:
+        if self.story.has_format(9):
+            self.format_9_from_ms = min(self.format_9_from_ms, self.story.step_start_ms)
         while self.changed:
             job = self.changed.pop()
             last = (await self.story.call("GET", f"{job.path}/attempts"))["attempts"][-1]
             if last["outcome"] in FAILURES and "worker_lost" not in str(last["error"]):
-                elapsed_s = (instant_ms(last["ended_at"]) - job.ms("started_at")) / 1_000
-                details = [event["detail"] for event in (await self.story.call("GET", f"{job.path}/events"))["events"]]
+                events = (await self.story.call("GET", f"{job.path}/events"))["events"]
+                elapsed_s = (instant_ms(last["ended_at"]) - self._period_start_ms(job, events)) / 1_000
+                details = [event["detail"] for event in events]
                 since_redrive = takewhile(lambda detail: detail != "redrive", reversed(details))
                 is_dead, detail = job["status"] == "DEAD", f"{job.name} is {job['status']} after {elapsed_s} s"
                 if sum(each in FAILURES for each in since_redrive) == 1:
@@ -534,7 +556,7 @@ class DefaultRules(Feature):
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         if job["queue"] != "defaults":
             return
-        is_right = claimed["max_attempts"] == self.fixed.get(job.name, self.max_attempts)
+        is_right = claimed["max_attempts"] - (job["earned_attempts"] or 0) == self.fixed.get(job.name, self.max_attempts)
         self.story.expect("a job has its function's policy, or else its queue's current one", is_right, job.name)
         if "defaulted" in claimed and self.rng.random() < 0.4:
             options = {"retry": RETRY | {"max_attempts": 3}, "timeout_s": 10_800}

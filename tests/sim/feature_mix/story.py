@@ -54,6 +54,7 @@ class Job:
     is_discarded: bool = False
     is_gone: bool = False
     is_flow: bool = False
+    new_waits_ms: list[int] = field(default_factory=list)  # when it first reached each of its waits
 
     def __getitem__(self, name: str) -> Any:
         return self.shown.get(name)

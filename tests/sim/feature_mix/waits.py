@@ -44,11 +44,15 @@ class Waits(Feature):
         story, record = self.story, self._record_of(job)
         if not self._can_wait(job) or not (record.last_steps or record.signals or self.rng.random() < 0.7):
             return
+        if "for_s" in job["retry"] and not _has_fixed_input(job):
+            return  # `RetryPeriods` could not tell which of its waits are new.
         name = self.rng.choice(NAMES)
         body = {"name": name, "timeout_s": delay_s(TIMEOUT_STEPS[name])}
         ended = (await story.call("POST", f"/v1/attempts/{claimed['lease_token']}:wait", body))["ended"]
         story.note(f"wait {job.name} for {name}: {ended}")
-        record.last_steps.setdefault(name, story.step + TIMEOUT_STEPS[name])
+        if name not in record.last_steps:
+            record.last_steps[name] = story.step + TIMEOUT_STEPS[name]
+            job.new_waits_ms.append(story.now_ms)
         if _has_fixed_input(job):
             over = [each for each in record.last_steps if each in record.signals or self._has_timed_out(record, each)]
             expected = {each: record.signals.get(each) for each in over}
