@@ -18,6 +18,7 @@ from benchmarks.harness.aged import aged_tree
 from benchmarks.harness.common import ROOT, end_group
 from benchmarks.scenarios import bad_day, peers, scripts
 from tests.harness.hosts import open_hosts
+from tests.harness.typescript import need_node
 
 pytestmark = pytest.mark.slow
 
@@ -206,6 +207,17 @@ RUNS = [
         measured("create, one blocking caller", "create in batches of 100", "work, 400 slots"),
         soak=True,
         need=need_program("valgrind"),
+    ),
+    Run(
+        "sleepers --jobs 1000 --signals 2 --seconds 1 --via python command",
+        measured("1,000 sleepers: memory", "1,000 sleepers: precise p99")
+        | measured(*(f"1,000 sleepers: signal via {way}, median" for way in ("python", "command"))),
+    ),
+    Run(
+        "sleepers --jobs 1000 --signals 2 --seconds 1 --via typescript",
+        measured("100 sleepers: signal via typescript, median"),
+        soak=True,
+        need=need_node,
     ),
     Run("stream counts --rates 60 --tenants 10 --groups 4", measured("60 a second: log entries per job", "60 a second: fsyncs per job")),
     Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
