@@ -130,8 +130,9 @@ async def signal_during_disturbances(site, plans, round_count):
         following.cancel()
 
 
+# Even the small size has enough sleepers in each group for their timers to go to disk.
 @pytest.mark.timeout(3 * STUCK_S)
-@pytest.mark.parametrize(("job_count", "round_count"), [(150, 3), pytest.param(2_000, 6, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("job_count", "round_count"), [(400, 3), pytest.param(2_000, 6, marks=pytest.mark.soak)])
 def test_each_wait_gets_its_accepted_signal_or_else_a_timeout_and_no_saved_step_repeats(tmp_path, job_count, round_count):
     with ExitStack() as stack:
         site = Site(tmp_path, stack)
