@@ -12,8 +12,8 @@ from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import Cancel, Claim, DiscardJob, Fire, PurgeFinishedJobs, Redrive, RunNow, UpdateJob, WipeTenant
-from wheelsched.model.effects import WatermarkAdvanced
+from wheelsched.model.commands import Cancel, Claim, Complete, DiscardJob, Fire, PurgeFinishedJobs, Redrive, RunNow, UpdateJob, WipeTenant
+from wheelsched.model.effects import RESIZE, WatermarkAdvanced
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
 from wheelsched.model.states import Outcome, Status, TimingLane
 
@@ -342,15 +342,27 @@ def test_run_makes_a_retry_due_and_clears_its_hold(group: EngineGroup) -> None:
     assert group.seen(run) is Status.QUEUED
 
 
-def test_run_of_a_job_that_is_due_or_runs_changes_nothing(group: EngineGroup) -> None:
+def test_run_moves_no_job_that_is_due_or_running(group: EngineGroup) -> None:
     state = group.create()
     group.fire()
     assert group.do(RunNow(state.job_id, "acme")).state == state
     running = group.claim(state)
     reply = group.do(RunNow(state.job_id, "acme"))
-    assert (reply.state, reply.replayed, group.effects) == (running, True, [])
+    assert (replace(reply.state, stored_bytes=running.stored_bytes), reply.replayed) == (running, True)
+    assert [cause for cause, _, _ in group.changes()] == [RESIZE]
     must(group.do(a_completion(running)))
     assert group.do(RunNow(state.job_id, "acme")).refusal == "job-finished"
+
+
+def test_a_resent_run_ends_only_the_backoff_of_the_attempt_that_it_first_met(group: EngineGroup) -> None:
+    state, delays_ms = group.create(), []
+    for _ in range(2):
+        group.fire()
+        running = group.claim(state)
+        must(group.do(RunNow(state.job_id, "acme", dedup_id=7)))
+        state = must(group.do(Complete(state.job_id, running.attempt, running.fencing, Outcome.RETRYABLE_FAILURE, 0, retry_after_ms=500)))
+        delays_ms.append(state.next_attempt_at_ms - group.now_ms)
+    assert delays_ms == [0, 500]
 
 
 # Redrive and discard
