@@ -45,6 +45,14 @@ def waiting(c, name):
     return c.jobs.create(name, delay_s=3_600, job_key="key", retry={"delays_s": [3_600]}).job_id
 
 
+def sleeping(c, name):
+    c.jobs.create(name)
+    (job,) = c.claim(name, wait_s=60)
+    c.request("POST", f"/v1/attempts/{job.lease_token}:wait", {"name": "paid", "timeout_s": 3_600})
+    c.release(job.lease_token, delay_s=1)
+    return job.job_id
+
+
 def parent(c, name):
     return c.jobs.create(name, wait_for_children=True).job_id
 
@@ -166,9 +174,8 @@ CASES = {
                              "c.jobs.update(id, {priority: 'bulk'}, {ifVersion: 1})", "jobs set {id} --priority bulk --if-version 1"),
     "run, and the attempt fails": Case("jobs_run", waiting, *RUN, fails),
     "run, and the job succeeds": Case("jobs_run", waiting, *RUN, succeeds),
-    "signal, and the job succeeds": Case("jobs_signal", lambda c, name: c.jobs.create(name).job_id,
-                                         lambda c, name, id: c.jobs.signal(id, "paid"), "c.jobs.signal(id, 'paid')",
-                                         "jobs signal {id} paid", succeeds),
+    "signal, and the job succeeds": Case("jobs_signal", sleeping, lambda c, name, id: c.jobs.signal(id, "paid"),
+                                         "c.jobs.signal(id, 'paid')", "jobs signal {id} paid", succeeds),
     "redrive": Case("jobs_redrive", dead, *REDRIVE),
     "redrive, and the job dies again": Case("jobs_redrive", dead, *REDRIVE, dies),
     "redrive a flow": Case("jobs_redrive", dead_flow, *REDRIVE, dies),

@@ -269,6 +269,7 @@ class Story:
             # The end of a job's retention is not noted, because each leader purges at its own times.
             job.is_gone = True
             may_go = job["status"] in FINAL_NAMES - {"DEAD"} or (job["status"] == "SCHEDULED" and job["schedule"])
+            may_go = may_go or (job["flow_run"] and self.jobs[job["flow_run"]].is_discarded)  # a flow takes its dead tasks along
             self.expect("a job is never lost", may_go, f"{job.name} was {job['status']}, and is gone")
         for job in self.select(lambda job: True):
             state = (job["status"], job["attempt"], job["version"], round((job.ms("fire_at") - self.start_ms) * 2 / STEP_MS) / 2)
