@@ -68,6 +68,8 @@ def neighbours_jobs(url):
     with Http(url) as http:
         jobs = http.get("/v1/jobs?queue=kept&limit=1000")["jobs"]
         assert len(jobs) == 201
+        for job in jobs:
+            job.pop("defaulted", None)  # The previous release does not show it.
         return jobs, [http.get(f"/v1/jobs/{job['job_id']}/payload") for job in jobs if "payload_ref" in job]
 
 
