@@ -74,6 +74,9 @@ class _EagerClient:
             self._eager.strict_parents.add(claimed.job_id)
         return client.Job(job_id=claimed.job_id, queue=queue, status="SCHEDULED", fire_at=datetime.now(UTC), children=Children())
 
+    async def _create(self, new: NewJob) -> client.Job:
+        return await self.create(**msgspec.structs.asdict(new))
+
     async def create_many(self, jobs: Iterable[NewJob | Mapping[str, Any]], **_: Any) -> tuple[client.Job, ...]:
         return tuple([await self.create(**(msgspec.structs.asdict(job) if isinstance(job, NewJob) else job)) for job in jobs])
 

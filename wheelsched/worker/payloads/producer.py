@@ -75,7 +75,7 @@ class Producer:
     async def create(self, client: AsyncClient, new: NewJob) -> Job:
         """Create a job that has passed the hooks. A repeat with the same idempotency key returns the first job, however it is encoded."""
         try:
-            return await client.jobs.create(**{name: getattr(new, name) for name in NewJob.__struct_fields__})
+            return await client.jobs._create(new)
         except IdempotencyKeyReused as error:
             if (original := await self.original_of(client, new, error)) is None:
                 raise
