@@ -1,0 +1,49 @@
+"""Naps end at shared instants of the wall clock, and stay close to their requested length whatever that clock does."""
+
+import asyncio
+import time
+
+import pytest
+import uvloop
+
+from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap_end_ms, nap_ms, nap_s
+
+NOON_MS = 1_800_000_000_000
+
+
+@pytest.mark.parametrize("delay_ms", [100, 250, 1_000, 10_000])
+def test_a_nap_ends_at_a_shared_instant_near_its_deadline(delay_ms):
+    for wall_ms in range(NOON_MS, NOON_MS + GRID_MS):
+        length_ms = nap_ms(wall_ms, delay_ms)
+        assert (wall_ms + length_ms) % GRID_MS == PHASE_MS
+        assert -60 <= length_ms - delay_ms < 40
+
+
+@pytest.mark.parametrize("late_ms", [-1, 0, 1, 5])
+@pytest.mark.parametrize(("delay_ms", "period_ms"), [(50, 50), (100, 100), (250, 200), (1_000, 1_000)])
+def test_a_task_keeps_its_period_although_it_wakes_early_or_late(delay_ms, period_ms, late_ms):
+    assert nap_ms(NOON_MS + PHASE_MS + late_ms, delay_ms) == period_ms - late_ms
+
+
+def test_a_short_sleep_is_not_changed():
+    assert {nap_ms(wall_ms, 20) for wall_ms in range(GRID_MS)} == {20}
+
+
+@pytest.mark.parametrize("step_ms", [0, -3_600_007, 86_400_033])
+def test_a_step_of_the_wall_clock_only_moves_the_instants(monkeypatch, step_ms):
+    async def plan():
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time_ns", lambda: (NOON_MS + step_ms) * 1_000_000)
+            return nap_s(1), nap_end_ms(VirtualClock(0), 1_000)
+
+    length_s, end_ms = uvloop.run(plan())
+    assert (NOON_MS + step_ms + end_ms) % GRID_MS == PHASE_MS
+    assert 0.94 <= length_s == end_ms / 1_000 < 1.04
+
+
+def test_a_loop_that_may_run_on_virtual_time_ignores_the_wall_clock():
+    async def plan():
+        return nap_s(0.25), nap_end_ms(VirtualClock(0), 250)
+
+    assert asyncio.run(plan(), loop_factory=asyncio.SelectorEventLoop) == (0.25, 250)
