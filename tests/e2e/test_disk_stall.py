@@ -31,6 +31,26 @@ def test_a_node_reports_an_fsync_that_hangs_on_its_event_loop(tmp_path):
         node.kill()
 
 
+def test_another_leader_is_elected_while_an_fsync_hangs_on_the_event_loop(tmp_path):
+    cluster = ClusterProcesses(tmp_path, group_count=1)
+    for node in cluster.nodes.values():
+        # The hung node does not exit, so only its silence can cause the election.
+        node.environment["FORKED_NODE_PATCH"] = f"{ALWAYS_QUICK}; group_commit.BLOCKED_S_MAX = 10**6"
+    try:
+        cluster.start()
+        hung = wait_until(lambda: cluster.leaders().get(0), timeout_s=90)
+        with Client([node.url for name, node in cluster.nodes.items() if name != hung], retries=20) as client:
+            before = client.jobs.create("mail")
+            cluster.wait_applied()
+            cluster.disk_file(hung).write_text("600000")
+            during = client.jobs.create("mail")
+            assert [client.jobs.get(job.job_id).queue for job in (before, during)] == ["mail", "mail"]
+        wait_until(lambda: cluster.ask(hung, "/status", timeout_s=1) is None, timeout_s=20)
+        assert cluster.nodes[hung].is_alive
+    finally:
+        cluster.kill()
+
+
 @pytest.mark.timeout(600)
 def test_a_cluster_recovers_from_a_stall_of_all_its_disks(tmp_path):
     # The canaries keep every node writing.

@@ -220,11 +220,21 @@ class RaftLogWriter:
                 self._persist(replica, ready)
 
     async def run(self) -> None:
-        """Run fsyncs one at a time until cancelled. Each covers everything that was written before it began."""
+        """Run fsyncs one at a time until cancelled. Each covers everything that was written before it began.
+
+        A node with peers runs a quick fsync on the event loop. If that one hangs, the node falls silent and its peers elect other leaders.
+        """
         while True:
             await self._sync_wanted.wait()
+            has_peers = not self._is_alone()
+            if has_peers and self.proposed > self.synced:
+                await asyncio.sleep(0)  # lets the connections send the appends first, so that the followers' disks work meanwhile
             self._sync_wanted.clear()
             number = self.written
+            if has_peers and (took_ms := self._store.sync_if_quick()) is not None:
+                self._on_synced(number)
+                self._on_commit_ms(took_ms)
+                continue
             started_ms = self._sync_started_ms = self._clock.mono_ms()
             await self._store.sync()
             self._sync_started_ms = None
