@@ -167,6 +167,10 @@ class Raft:
         if self.role is RaftRole.FOLLOWER:
             self.leader = 0
 
+    def redraw_timeout(self) -> None:
+        """Draw a new election timeout. The time that has elapsed still counts."""
+        self.election_timeout = self._draw_timeout()
+
     def report_unreachable(self, peer: int) -> None:
         """Report that messages to the peer were probably lost."""
         if self.leadership is not None:

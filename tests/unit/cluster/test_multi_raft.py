@@ -583,6 +583,18 @@ async def test_election_timeouts_of_the_voters_that_may_follow_keep_apart(voters
         assert (drawn == wanted) == (group == 0), "another order in each group"
 
 
+@pytest.mark.slow
+async def test_followers_have_separate_election_timeouts_after_each_change_of_leader() -> None:
+    async with ReplicaCluster(3) as cluster:
+        for step in (1, 1, 1, 2, 2, 2):  # from each node to each other one
+            to = (cluster.leader.node_id - 1 + step) % 3 + 1
+            cluster.replicas.transfer(GROUP, to)
+            await cluster.advance(100)
+            assert cluster.leader.node_id == to
+            first, second = sorted(node.member(GROUP).raft.election_timeout for node in cluster.others(cluster.leader))
+            assert first in range(11, 14) and second in range(16, 20)
+
+
 # ---- members
 
 

@@ -112,8 +112,9 @@ class LeadershipTracker:
         After a loss, also fail the pending commands and reads that depended on what was lost.
         """
         raft = replica.raft
-        if raft.leader:
+        if raft.leader and raft.leader != replica.timeouts.last_leader:
             replica.timeouts.last_leader = raft.leader
+            raft.redraw_timeout()  # the bands depend on the leader, so two voters that drew before they knew it may share one
         if replica.transferring and not (raft.leadership is not None and raft.leadership.transferee):
             self._end_transfer(replica)
         led_term = raft.term if raft.leadership is not None else 0
