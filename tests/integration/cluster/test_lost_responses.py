@@ -56,6 +56,30 @@ async def test_a_command_that_may_have_been_done_is_not_told_as_refused(is_sent:
         assert await is_there(face, create.job_id) is is_sent
 
 
+@pytest.mark.parametrize("count", [1, 2])
+async def test_only_a_lone_create_is_forwarded_in_its_callers_task_and_ends_with_it(count):
+    async with open_test_cluster() as cluster:
+        face = cluster.face(next(iter(cluster.others(cluster.leader_of(0)))))
+        job_ids = (job_id for number in range(1_000) if group_of(job_id := keyed_job_id(TENANT, f"k-{number}"), GROUP_COUNT) == 0)
+        creates = [Create(next(job_ids), TENANT, "q", 1, -1, 0, 0, 0, SPEC, b"1", b"f" * 16) for _ in range(count)]
+        request, senders = face.leaders._request, []
+
+        async def forward_slowly(node, method, *rest):
+            if method == PROPOSE.name and not senders:
+                senders.append(asyncio.current_task())
+                await asyncio.sleep(1)
+            return await request(node, method, *rest)
+
+        face.leaders._request = forward_slowly
+        caller = asyncio.create_task(face.propose_many(creates))
+        await asyncio.sleep(0.5)
+        caller.cancel()
+        await asyncio.sleep(2)
+        assert caller.cancelled() and (senders == [caller]) is (count == 1)
+        assert [await is_there(face, create.job_id) for create in creates] == [count > 1] * count
+        assert [reply.replayed for reply in await face.propose_many(creates)] == [count > 1] * count
+
+
 async def a_job(cluster: TestCluster, *, is_dead: bool) -> tuple[Node, bytes]:
     """One that waits, or a dead letter; and a node that does not lead its group."""
     face = cluster.face(1)
