@@ -2,12 +2,14 @@
 
 import asyncio
 import time
+from contextlib import closing
 
 import pytest
 import uvloop
 
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap_end_ms, nap_ms, nap_s
+from wheelsched.runtime.wakeup import InterruptibleSleep
 
 NOON_MS = 1_800_000_000_000
 
@@ -47,3 +49,25 @@ def test_a_loop_that_may_run_on_virtual_time_ignores_the_wall_clock():
         return nap_s(0.25), nap_end_ms(VirtualClock(0), 250)
 
     assert asyncio.run(plan(), loop_factory=asyncio.SelectorEventLoop) == (0.25, 250)
+
+
+@pytest.mark.parametrize(("wait_ms", "is_shared"), [(500, False), (995, True), (1_000, True), (60_000, True)])
+def test_only_a_long_interruptible_sleep_ends_at_a_shared_instant_and_never_after_its_deadline(monkeypatch, wait_ms, is_shared):
+    class RecordingLoop(uvloop.Loop):
+        __module__ = "uvloop"
+
+        def call_later(self, delay, callback):
+            delays_ms.append(round(delay * 1_000))
+            return self.call_soon(callback)
+
+    async def wait():
+        for wall_ms in range(GRID_MS):
+            with monkeypatch.context() as patch:
+                patch.setattr(time, "time_ns", lambda wall_ms=wall_ms: wall_ms * 1_000_000)
+                await InterruptibleSleep(VirtualClock(0)).wait_until(wait_ms)
+
+    delays_ms = []
+    with closing(RecordingLoop()) as loop:
+        loop.run_until_complete(wait())
+    assert max(delays_ms) == min(wait_ms, 1_000)
+    assert ({(wall_ms + delay_ms) % GRID_MS for wall_ms, delay_ms in enumerate(delays_ms)} == {PHASE_MS}) is is_shared
