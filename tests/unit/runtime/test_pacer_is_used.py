@@ -21,6 +21,7 @@ EXCEPTIONS = {
         cluster/replication/multi_raft scheduler/claims/broker scheduler/firing/fire_loop scheduler/firing/timer_loader
         scheduler/parking/job_key_rate scheduler/shares/limit_shares scheduler/schedules/occurrences scheduler/upkeep/ready_queue_refill
     """,
+    "It lets the appends leave before an fsync that every write waits for.": "cluster/replication/log_writer",
     "A sink must keep up with the jobs whose events it delivers.": "services/events/sender",
     "It polls for a change, and does no work in between.": """
         api/app cluster/membership/admin cluster/routing/settings_updates node/canaries
