@@ -17,12 +17,12 @@ from typing import Any
 
 try:
     from celery import Celery, group, signals
-    from kombu import Connection
+    from kombu import Connection, Producer
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.6 or later ({error}); run pip install celery", name=error.name) from error
 
-from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
+from wheelsched.celery.compatibility import DRIVER, UnsupportedFeature, uses_wheelsched
 from wheelsched.celery.groups import in_batches
 from wheelsched.celery.sending import with_deadline
 
@@ -43,6 +43,19 @@ def _init_keeping_tls(self: Any, hostname: Any = "localhost", *args: Any, **opti
     _init_connection(self, hostname, *args, **options)
 
 
+_maybe_declare = Producer.maybe_declare
+
+
+@wraps(_maybe_declare)
+def _declare_once(self: Any, entity: Any, *args: Any, **options: Any) -> Any:
+    # For every task, kombu copies the queue and its exchange before it looks whether they have been declared. That is a sixth of a `delay`.
+    transport: Any = getattr(self.channel, "connection", None) if entity else None
+    is_ours = getattr(transport, "driver_type", None) == DRIVER
+    if is_ours and entity.can_cache_declaration and hash(entity) in transport.client.declared_entities:
+        return False
+    return _maybe_declare(self, entity, *args, **options)
+
+
 def _add_bootstep(sender: Any, **_: Any) -> None:
     # Celery only logs an exception in a signal's receiver. The step is given by name, so that a failure to import it stops the worker.
     if uses_wheelsched(sender.app.connection_for_read()):
@@ -58,6 +71,7 @@ def _wait_for_redis_results(app: Any) -> None:
 
 
 Connection.__init__ = _init_keeping_tls
+Producer.maybe_declare = _declare_once
 Celery.send_task = with_deadline(Celery.send_task)
 group.apply_async = in_batches(group.apply_async)
 signals.worker_init.connect(_add_bootstep)

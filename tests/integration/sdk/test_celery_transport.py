@@ -74,6 +74,30 @@ def test_a_task_is_a_job_with_its_id_name_and_eta(app, client, protocol):
         assert (job.payload["args"], job.payload["kwargs"]) == ([7], {"polite": True})
 
 
+def test_a_declared_queue_is_not_copied_for_each_task_unless_the_broker_is_another(app, client, monkeypatch):
+    copies, bind = [], Queue.bind
+    monkeypatch.setattr(Queue, "bind", lambda queue, channel: copies.append(queue.name) or bind(queue, channel))
+    with Celery("other", broker="memory://", set_as_current=False) as other:
+        for each, is_copied in ((app, False), (other, True)):
+            each.send_task("t")
+            assert copies
+            copies.clear()
+            each.send_task("t")
+            assert bool(copies) == is_copied
+    assert len([*client.jobs.list(queue=app.conf.task_default_queue)]) == 2
+
+
+def test_a_queue_is_declared_on_each_connection_and_for_each_task_if_it_may_vanish(app, monkeypatch):
+    declared, declare = [], Queue.declare
+    monkeypatch.setattr(Queue, "declare", lambda queue, **options: declared.append(queue.name) or declare(queue, **options))
+    for _ in range(2):
+        with app.connection_for_write() as connection:
+            producer = kombu.Producer(connection)
+            for queue in [Queue("kept"), Queue("vanishing", auto_delete=True)] * 2:
+                producer.maybe_declare(queue)
+    assert declared == ["kept", "vanishing", "vanishing"] * 2
+
+
 def test_null_arguments_from_another_language_count_as_omitted(client):
     job = client.jobs.create("nulls", {"task": "t", "args": None, "kwargs": None})
     assert json.loads(from_job(job, "nulls", None).body)[:2] == [[], {}]
