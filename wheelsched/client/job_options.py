@@ -176,7 +176,7 @@ class NewJob(_TimedWork, frozen=True):
         return None
 
     def _options(self) -> dict[str, Any]:
-        members = {"queue": self.queue}
+        members: dict[str, Any] = {"queue": self.queue}
         if self.run_at is not None or self.delay_s is not None:
             members |= time_of(self.run_at, self.delay_s)
         if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
@@ -186,8 +186,10 @@ class NewJob(_TimedWork, frozen=True):
                 parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s, when=self.when
             )
         if (work := _work_values(self)) != _NO_WORK:
-            options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
+            options = {name: value for name, value in zip(_CONVERTED, work, strict=True) if value is not None}
             members |= work_of(options)
+        if self.labels is not None:
+            members["labels"] = self.labels
         return members
 
     def _encode(self) -> bytes:
@@ -208,7 +210,9 @@ class NewJob(_TimedWork, frozen=True):
 
 
 WORK: Final = Work.__struct_fields__
-_work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
+# Labels need no conversion, and are the only one of these options that every call of a function has.
+_CONVERTED: Final = tuple(name for name in WORK if name != "labels")
+_work_values, _NO_WORK = attrgetter(*_CONVERTED), (None,) * len(_CONVERTED)
 
 
 def is_function(queue: object) -> bool:

@@ -19,6 +19,7 @@ from wheelsched.worker.tasks.signature import HandlerTypes
 
 # How many ways of calling one function are remembered. Only one with `*args` or `**kwargs` can have more.
 _SHAPES_MAX: Final = 64
+_CALL_FIELDS: Final = frozenset({"task", "args", "kwargs"})
 
 
 class Arguments(NamedTuple):
@@ -70,7 +71,7 @@ class ArgumentsSchema(Schema):
 
     def prepare(self, value: Any, *, is_result: bool = False) -> tuple[Any, Details | None]:
         """Prepare each argument. The details have those of each argument under its position or keyword."""
-        if not isinstance(value, Mapping) or not value.keys() <= {"task", "args", "kwargs"}:
+        if not (type(value) is dict or isinstance(value, Mapping)) or not _CALL_FIELDS.issuperset(value):
             return super().prepare(value, is_result=is_result)
         args, kwargs = [*(value.get("args") or ())], {**(value.get("kwargs") or {})}
         details: Details = {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 import sys
@@ -73,7 +72,7 @@ class Function(Generic[A, R]):
 
     def __copy__(self) -> Self:
         copied = object.__new__(type(self))
-        vars(copied).update(vars(self))
+        copied.__dict__ = self.__dict__.copy()
         return copied
 
     if not TYPE_CHECKING:
@@ -90,8 +89,10 @@ class Function(Generic[A, R]):
             using: The alias of the database for `delay_on_commit`.
         """
         check_names(self.task._title, options, JobOptions.__annotations__)
-        changed = copy.copy(self)
-        changed._options = {**self._options, **options, **({} if queue is None else {"queue": queue})}
+        changed = self.__copy__()
+        changed._options = {**self._options, **options}
+        if queue is not None:
+            changed._options["queue"] = queue
         changed._using = using or self._using
         return changed
 
@@ -106,7 +107,7 @@ class Function(Generic[A, R]):
     @needs_loop("delay")
     async def delay_async(self, /, *args: A.args, **kwargs: A.kwargs) -> client.Job:
         """Enqueue a call with these `args` and `kwargs` from async code, and return its job."""
-        return await self.task.create(self._payload(args, kwargs), **self._options)
+        return await self.task._create(self.task.new(self._payload(args, kwargs), **self._options))
 
     def delay_on_commit(self, /, *args: A.args, **kwargs: A.kwargs) -> None:
         """In a Django project, enqueue a call with these `args` and `kwargs` if and only if the current transaction commits."""
