@@ -12,6 +12,8 @@
         The same as `enqueue` with a BATCH of 1, but Python calls a function's `delay_async`, and gives its app no client.
     ADDRESS in_turn JOBS
         Enqueues due jobs one after another, in Python with the blocking client. A tenth more go first, and are neither timed nor counted.
+    ADDRESS delay JOBS
+        The same, but Python calls a function's `delay`.
     ADDRESS celery JOBS
         The same with a Celery task's `delay`. Only `sdk_driver.py` has this command, and also takes the port of Redis as its address.
     ADDRESS fill JOBS BATCH CALLERS DUE_S

@@ -118,6 +118,8 @@ const commands = {
     return { start_s: startS, end_s: nowS(), unfinished: (await queue.countUnfinished()) - warmUp };
   },
 
+  delay: (jobs) => commands.in_turn(jobs),
+
   fill: (...numbers) => commands.enqueue(...numbers, true),
 
   async work(jobs, concurrency) {

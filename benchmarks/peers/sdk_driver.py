@@ -119,6 +119,13 @@ def in_turn(url: str, jobs: int) -> Result:
     return time_in_turn(send, jobs, lambda: unfinished_in(client.queues.get(QUEUE)))
 
 
+def delay(url: str, jobs: int) -> Result:
+    if IS_UNTUNED:
+        return in_turn(url, jobs)
+    client, function = Client(url), App(url).function(name="noop", queue=QUEUE)(do_nothing)
+    return time_in_turn(lambda number: function.delay(number, PADDING), jobs, lambda: unfinished_in(client.queues.get(QUEUE)))
+
+
 def celery(address: str, jobs: int) -> Result:
     from celery import Celery
 
@@ -202,6 +209,7 @@ if __name__ == "__main__":
         "enqueue_apart": partial(enqueue, is_apart=True),
         "delay_async": delay_async,
         "in_turn": in_turn,
+        "delay": delay,
         "celery": celery,
         "fill": enqueue,
         "work": work,

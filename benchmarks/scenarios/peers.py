@@ -35,7 +35,7 @@ class Load(NamedTuple):
 
     Attributes:
         peer: The system that `floor` and `aim` are multiples of.
-        floor: The lowest acceptable ratio to the peer. If it is None, the rate must instead be no lower than the baseline's.
+        floor: The lowest acceptable ratio to the peer. If it is None, the rate must instead be at least `gain` times the baseline's.
         others: The systems that are also measured, unless only the goals are wanted.
         has_typescript: Whether the TypeScript SDK is measured too. Its driver has no worker.
     """
@@ -47,6 +47,7 @@ class Load(NamedTuple):
     aim: float
     others: Sequence[str] = ()
     has_typescript: bool = False
+    gain: float = 1.0
 
 
 Rates = Mapping[str, Sequence[float]]  # by system, with a rate for each round
@@ -60,17 +61,18 @@ def all_loads(given: argparse.Namespace) -> list[Load]:
     bulk = partial(Load, peer=GRAPHILE, floor=None, aim=1.2, others=[BULLMQ])
     single = partial(Load, peer=BULLMQ, others=[GRAPHILE])
     return [
-        single(f"enqueue one at a time, {callers}", singles, floor=None, aim=1.3, has_typescript=True),
+        single(f"enqueue one at a time, {callers}", singles, floor=None, aim=2.0, has_typescript=True),
         single(f"enqueue with one request each, {callers}", partial(singles, command="enqueue_unbatched"), floor=0.8, aim=1.2),
         Load(
             f"enqueue with a connection each, {callers}", partial(singles, command="enqueue_apart"), BULLMQ, 0.8, 1.2, has_typescript=True
         ),
         Load(f"delay_async without app.using, {callers}", partial(singles, command="delay_async"), BULLMQ, 0.6, 1.2),
-        single("one blocking create after another", partial(in_turn, command="in_turn"), floor=0.75, aim=1.0, has_typescript=True),
-        Load("one Celery delay after another", partial(in_turn, command="celery"), REDIS, 0.5, 0.8),
+        single("one blocking create after another", partial(in_turn, command="in_turn"), floor=None, aim=0.65, has_typescript=True),
+        Load("one blocking delay after another", partial(in_turn, command="delay"), BULLMQ, None, 0.65, gain=1.05),
+        Load("one Celery delay after another", partial(in_turn, command="celery"), REDIS, None, 0.7, gain=1.05),
         single("enqueue one at a time, and run", partial(measure_run, jobs=given.single_jobs, batch=1), floor=1.3, aim=2.0),
-        bulk("enqueue in batches of 100", partial(batches, batch=100)),
-        bulk("enqueue in batches of 1,000", partial(batches, batch=1_000)),
+        bulk("enqueue in batches of 100", partial(batches, batch=100), aim=2.0),
+        bulk("enqueue in batches of 1,000", partial(batches, batch=1_000), aim=2.0),
         bulk("enqueue in batches of 1,000, and run", partial(measure_run, jobs=given.jobs, batch=1_000)),
         bulk(f"start {given.burst_jobs:,} jobs that are due at once", burst, aim=1.5),
         bulk(f"drain a backlog of {backlog_jobs:,} jobs", partial(measure_drain, jobs=backlog_jobs), aim=1.0),
@@ -125,11 +127,12 @@ def report_ratios(loads: Sequence[Load], rates: Mapping[str, Rates]) -> int:
             medians[name] / medians[other] if name in medians and other in medians else None
             for name, other in ((OURS, load.peer), (BASELINE, load.peer), (TYPESCRIPT, load.peer), (OURS, BASELINE))
         ]
-        judged, floor = (ratios[-1], 1.0) if load.floor is None else (ratios[0], load.floor)
+        judged, floor = (ratios[-1], load.gain) if load.floor is None else (ratios[0], load.floor)
         verdict = "-" if judged is None else "ok" if judged >= floor else "BELOW"
         missed += verdict == "BELOW"
         shown = ["-" if ratio is None else f"{ratio:.2f}" for ratio in ratios]
-        cells.append((load.name, load.peer, *shown, load.floor or BASELINE, load.aim, verdict))
+        own_floor = BASELINE if load.gain == 1 else f"{BASELINE}+{load.gain - 1:.0%}"
+        cells.append((load.name, load.peer, *shown, load.floor or own_floor, load.aim, verdict))
     columns = ("load", "peer", f"{OURS} to peer", f"{BASELINE} to peer", "TypeScript to peer", f"{OURS} to {BASELINE}", "floor", "aim", "")
     print_table("ratios of the medians", columns, cells, right=range(2, len(columns) - 1))
     print(f"{missed} of {len(loads)} ratios are below their floor")

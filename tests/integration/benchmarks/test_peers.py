@@ -27,6 +27,14 @@ def test_the_median_is_judged_against_the_loads_peer_or_else_the_baseline(floor,
     assert (row, missed) == (["mail", "BullMQ", *shown.split()], shown.count("BELOW"))
 
 
+@pytest.mark.parametrize(("ours", "verdict"), [(104, "BELOW"), (106, "ok")])
+def test_a_floor_can_ask_for_a_gain_over_the_baseline(ours, verdict, capsys):
+    load = peers.Load("mail", None, "BullMQ", None, 2.0, gain=1.05)
+    peers.report_ratios([load], {"mail": {"wheelsched": [ours], "baseline": [100], "BullMQ": [200]}})
+    (row,) = [line.split() for line in capsys.readouterr().out.splitlines() if "mail" in line]
+    assert row[-3:] == ["baseline+5%", "2.0", verdict]
+
+
 def test_everything_that_is_missing_is_named_before_anything_runs(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["peers"])
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -51,7 +59,9 @@ def test_the_sdk_driver_enqueues_and_runs_every_job():
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_the_sdk_driver_stores_every_call_of_delay_async():
+def test_the_sdk_driver_stores_every_call_of_delay_and_delay_async():
     ours = systems.all_systems()[systems.OURS]
     with ours.server() as url:
         assert measurements.enqueue(ours, url, 70, 1, 0, "delay_async")["unfinished"] == 70
+    with ours.server() as url:
+        assert measurements.measure_in_turn(ours, url, jobs=10, command="delay") > 0  # it fails unless exactly these jobs are stored
