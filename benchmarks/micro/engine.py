@@ -243,8 +243,8 @@ class RecordingStore(RocksStore):
             self.recorded.calls.append(None)
         await super().sync()
 
-    def sync_if_quick(self) -> None:
-        return None  # so that `sync` records every fsync
+    def can_sync_quickly(self, more_bytes: int) -> bool:
+        return False  # so that `sync` records every fsync
 
 
 async def node_rows(n: int) -> list[Row]:

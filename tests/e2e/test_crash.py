@@ -21,7 +21,9 @@ ROUNDS = size("E2E_CRASH_ROUNDS", 6)
 
 @pytest.mark.slow
 @pytest.mark.timeout(60 + 10 * ROUNDS)
-@pytest.mark.parametrize("options", [(), ("--cut-wal",)], ids=("killed", "killed and WAL cut"))
+@pytest.mark.parametrize(
+    "options", [(), ("--cut-wal",), ("--cut-wal", "--quick-disk")], ids=("killed", "killed and WAL cut", "WAL cut on a quick disk")
+)
 def test_a_node_killed_under_load_keeps_its_word(options: tuple[str, ...], tmp_path: Path) -> None:
     """Rounds of load and SIGKILL, then the history of the clients against what the node tells; see tests/sim/crash.py."""
     seed = fresh_seed(10**6)

@@ -19,7 +19,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +30,7 @@ from tests.harness.process import NodeFailed, NodeProcess, cut_wal
 from tests.sim.process_driver import drive, new_parser
 from wheelsched.store.data_directory import DB_NAME
 
+ALWAYS_QUICK: Final = "from wheelsched.store import group_commit; group_commit.QUICK_MS = 10**6"
 CALL_S_MAX: Final = 20.0
 DRAIN_S_MAX: Final = 120.0
 # The audit looks at what has been due for 5 s; it is asked to look often, and waited for once, at the end.
@@ -357,7 +358,8 @@ class Clients:
 @dataclass(frozen=True, slots=True)
 class Plan:
     """`producers` and `workers`: how many of each run at once. `sync_delay_ms`: with `cut_wal`, how much longer an fsync takes, so that
-    more than a row or two is under way at a kill. `schedules`: recurring ones instead of jobs; `virtual`: on a virtual clock."""
+    more than a row or two is under way at a kill. `schedules`: recurring ones instead of jobs; `virtual`: on a virtual clock.
+    `quick_disk`: the event loop runs every small fsync, however slow the disk is, and so applies entries before they are durable."""
 
     rounds: int = 12
     seed: int = 0
@@ -367,13 +369,14 @@ class Plan:
     workers: int = 3
     schedules: bool = False
     virtual: bool = False
+    quick_disk: bool = False
 
     def options(self) -> str:
         """As on the command line."""
         flags = [
             name for name, given in (("--schedules", self.schedules), ("--virtual", self.virtual), ("--cut-wal", self.cut_wal)) if given
         ]
-        return " ".join([f"--rounds {self.rounds} --seed {self.seed}", *flags])
+        return " ".join([f"--rounds {self.rounds} --seed {self.seed}", *flags, *["--quick-disk"] * self.quick_disk])
 
 
 @dataclass(slots=True)
@@ -419,6 +422,7 @@ async def run(plan: Plan, directory: Path, tell: Callable[[str], None] = lambda 
     node = NodeProcess(
         directory / "data",
         settings={"scheduler.audit_interval_s": AUDIT_INTERVAL_S},
+        environment={"FORKED_NODE_PATCH": ALWAYS_QUICK} if plan.quick_disk else None,
         notes=notes,
         sync_delay_s=plan.sync_delay_ms / 1000,
         arguments=("--clock-start", crash_schedules.CLOCK_START) if plan.virtual else (),
@@ -548,12 +552,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--workers", type=int, default=usual.workers)
     parser.add_argument("--schedules", action="store_true", help="recurring schedules instead of jobs")
     parser.add_argument("--virtual", action="store_true", help="with --schedules: on a virtual clock")
+    parser.add_argument("--quick-disk", action="store_true", help="run every small fsync on the event loop, however slow it is")
     given = parser.parse_args(arguments)
     if given.virtual and not given.schedules:
         parser.error("--virtual goes with --schedules: plain jobs are checked by the real clock")
-    plan = Plan(
-        given.rounds, given.seed, given.cut_wal, given.sync_delay_ms, given.producers, given.workers, given.schedules, given.virtual
-    )
+    plan = Plan(**{each.name: getattr(given, each.name) for each in fields(Plan)})
     return drive(parser, run, plan, given.data_dir)
 
 

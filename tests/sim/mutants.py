@@ -330,6 +330,7 @@ BUGS: Final = (
     Bug(
         "acknowledge before fsync", ((RaftLogWriter, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))
     ),
+    Bug("single node responds before fsync", ((RaftLogWriter, "_sync_applied", lambda _self: None),), (("node", 40),)),
     Bug("vote forgotten on restart", _raft("vote forgotten on restart"), (("vectors durability", 0), ("walk", 10))),
     Bug(
         "commit of an earlier term by counting", _raft("old terms committed by count"), (("vectors replication", 0), ("plan figure_8", 20))

@@ -94,6 +94,8 @@ class Simulation:
 
     def __init__(self, seed: int, *, steps: int = STEPS_DEFAULT) -> None:
         self.rng = random.Random(f"simulation {seed}")
+        self.disk_rng = random.Random(f"disk {seed}")
+        self.quick_share = self.disk_rng.choice((0.0, 0.7, 1.0))  # of the steps, in which the node applies entries before their fsync
         self.steps = steps
         self.log: list[str] = []
         self.jobs: dict[bytes, ModelJob] = {}
@@ -153,6 +155,7 @@ class Simulation:
             for step in range(self.steps):
                 name = self.rng.choice(names)
                 self.note(f"{step} {self.node.now_ms} {name}")
+                self.node.store.is_quick = self.disk_rng.random() < self.quick_share
                 await by_name[name]()
                 await self.look(thorough=step % 4 == 3)
             await self.heal()

@@ -48,6 +48,7 @@ def test_the_same_seed_gives_the_same_history_in_another_process() -> None:
 
 # (planted bug, who finds it)
 FOUND_AT_ONCE = [
+    ("single node responds before fsync", "node"),
     ("lease unknown until its row is read", "plan new_leader"),
     pytest.param("cap before all leases are read", "plan new_leader", marks=pytest.mark.soak),
     ("groups fire together or not at all", "plan two_quorums"),

@@ -251,6 +251,29 @@ class Raft:
         self._now, self._after, self._reads = [], [], []
         return ready
 
+    def has_only_new_entries(self) -> bool:
+        """Return whether this node leads a group without other members, and its only work is entries that it has just proposed."""
+        leadership, log = self.leadership, self.log
+        if leadership is None or len(leadership.peers) > 1 or self.node_id not in leadership.peers:
+            return False
+        if self._reads or self._ready_number != self._durable_number:
+            return False
+        return leadership.first_own_index <= self._handed == log.durable < log.last_index
+
+    def commit_alone(self) -> tuple[tuple[Entry, ...], HardState]:
+        """Commit the entries of `has_only_new_entries` in one step, instead of two `Ready`s. Return them and the state to write.
+
+        The driver may apply them once they are written, but must let nothing that follows from them be seen until they are durable.
+        """
+        assert self.leadership is not None
+        entries = self.log.take_unwritten()
+        self.log.persisted()
+        self.commit = self._handed = self.log.durable
+        self.leadership.peers[self.node_id].acknowledged(self.commit)
+        self.leadership.uncommitted_bytes = 0
+        self._emitted = HardState(self.term, self.vote, self.commit)
+        return entries, self._emitted
+
     def _take_committed(self) -> tuple[Entry, ...]:
         # Hand out only entries that are durable here, so that a crash cannot leave applied state without its entries.
         last = self.commit if self.commit < self.log.durable else self.log.durable

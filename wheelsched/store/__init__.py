@@ -142,6 +142,18 @@ class Store(Protocol):
         """Do what `sync` does on the caller's thread if that will be quick, and return its milliseconds. Otherwise return None."""
         ...
 
+    def can_sync_quickly(self, more_bytes: int) -> bool:
+        """Return whether `sync_here` would be quick after this many more bytes have been written."""
+        ...
+
+    def start_writeback(self) -> None:
+        """Let the disk begin with what has been written, without waiting for it. This makes nothing durable."""
+        ...
+
+    def sync_here(self) -> float:
+        """Do what `sync` does on the caller's thread, and return its milliseconds. Call this only after `can_sync_quickly`."""
+        ...
+
     async def prepare_view(self) -> None:
         """Do the slow part of opening a view off the event loop. Call `open_view` straight afterwards."""
         ...

@@ -59,12 +59,22 @@ class GroupCommitSyncer:
         self._waiting.put(waiter)
         await waiter
 
-    def sync_if_quick(self, unsynced_bytes: int) -> float | None:
-        """Run an fsync on the caller's thread and return its milliseconds. Do nothing and return None if it would not be quick."""
+    def is_quick(self, unsynced_bytes: int) -> bool:
+        """Return whether the thread is idle, and an fsync of this many bytes would be quick enough for `sync_here`."""
         if self._asked_count != self._served_count or self._stopping or not self.recent_ms or unsynced_bytes > _QUICK_BYTES_MAX:
-            return None
-        if self.recent_ms[-1] > (QUICK_MS * _LONE_FACTOR if unsynced_bytes <= _LONE_BYTES_MAX else QUICK_MS):
-            return None
+            return False
+        return self.recent_ms[-1] <= (QUICK_MS * _LONE_FACTOR if unsynced_bytes <= _LONE_BYTES_MAX else QUICK_MS)
+
+    def run_watched(self, call: Callable[[], None]) -> None:
+        """Make a call that a hung disk could block, under the same time limit as `sync_here`. The thread must be idle."""
+        self._started_at = time.monotonic()
+        try:
+            call()
+        finally:
+            self._started_at = 0.0
+
+    def sync_here(self) -> float:
+        """Run an fsync on the caller's thread, and return its milliseconds."""
         if (error := self._flush_once()) is not None:
             raise error
         return self.recent_ms[-1]
@@ -92,7 +102,7 @@ class GroupCommitSyncer:
                     waiter.get_loop().call_soon_threadsafe(_settle, waiter, error)
 
     def _next_waiter(self) -> asyncio.Future[None] | None:
-        """Wait for the next call of `sync` or `stop`. Meanwhile, exit the process if an fsync of `sync_if_quick` hangs.
+        """Wait for the next call of `sync` or `stop`. Meanwhile, exit the process if an fsync of `sync_here` hangs.
 
         The seconds are counted and not measured, so that the time for which a process was suspended is not blamed on its disk.
         """

@@ -46,6 +46,7 @@ class MemoryStore(WriteBufferedStore):
         self.is_congested = False
         self.spare_bytes = 0
         self.must_stop = False
+        self.is_quick = False  # whether a sync may run on the event loop
 
     # ---- reads
 
@@ -100,7 +101,19 @@ class MemoryStore(WriteBufferedStore):
         await asyncio.shield(self._sync_pending)
 
     def sync_if_quick(self) -> float | None:
-        return None
+        return self.sync_here() if self.can_sync_quickly(0) else None
+
+    def can_sync_quickly(self, more_bytes: int) -> bool:
+        return self.is_quick and self._sync_pending is None
+
+    def start_writeback(self) -> None:
+        pass
+
+    def sync_here(self) -> float:
+        self.check_open()
+        if (error := self._sync_once()) is not None:
+            raise error
+        return 0.0
 
     def sync_pending_ms(self) -> float:
         return 0.0
@@ -195,25 +208,25 @@ class MemoryStore(WriteBufferedStore):
         return {family: rows.snapshot() for family, rows in self._families.items()}
 
     def _sync_now(self) -> None:
-        if self._closed:
-            return
+        if not self._closed:
+            self._complete_sync(self._sync_once())
+
+    def _sync_once(self) -> StoreFailed | None:
+        """Make every write durable. Return the error if that fails."""
         try:
             self._failure.check()
             self._faults.on_sync()
         except StoreFailed as error:
-            self._complete_sync(error)
-            return
+            return error
         except Exception as error:
             try:
-                failed = self._failure.fail("sync of the store failed", error)
+                return self._failure.fail("sync of the store failed", error)
             except BaseException:  # a test's `fatal` that raises
-                failed = StoreFailed(self._failure.message)
-            self._complete_sync(failed)
-            return
+                return StoreFailed(self._failure.message)
         self._synced = self._image()
         self._unsynced.clear()
         self._sync_count += 1
-        self._complete_sync(None)
+        return None
 
     def _complete_sync(self, error: StoreFailed | None) -> None:
         waiter, self._sync_pending = self._sync_pending, None

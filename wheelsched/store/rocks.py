@@ -63,6 +63,7 @@ from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.wal_sync_marker import WalSyncMarker
 from wheelsched.store.write_buffer import WriteBufferedStore
+from wheelsched.store.writeback import WalWriteback
 
 log = structlog.get_logger()
 
@@ -119,6 +120,7 @@ class RocksStore(WriteBufferedStore):
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
+        self._writeback = WalWriteback(self._directory.db_path)
         try:
             disk_bytes = disk(self._directory.path)[1]
             self._spare_bytes, buffer_mib = spare_bytes(settings, disk_bytes), write_buffer_mib_for(settings, disk_bytes)
@@ -376,7 +378,16 @@ class RocksStore(WriteBufferedStore):
 
     def sync_if_quick(self) -> float | None:
         """Do what `sync` does on the caller's thread if that will be quick, and return its milliseconds. Otherwise return None."""
-        return None if self._disk.is_very_short else self._syncer.sync_if_quick(self._unsynced_bytes)
+        return self.sync_here() if self.can_sync_quickly(0) else None
+
+    def can_sync_quickly(self, more_bytes: int) -> bool:
+        return not self._disk.is_very_short and self._syncer.is_quick(self._unsynced_bytes + more_bytes)
+
+    def start_writeback(self) -> None:
+        self._syncer.run_watched(self._writeback.start)
+
+    def sync_here(self) -> float:
+        return self._syncer.sync_here()
 
     def sync_pending_ms(self) -> float:
         """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""

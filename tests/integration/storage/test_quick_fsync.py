@@ -1,16 +1,22 @@
-"""A single node with a quick disk runs small fsyncs on its event loop."""
+"""A single node with a quick disk runs small fsyncs on its event loop, and applies the entries before they are durable."""
 
 import asyncio
+import json
+import select
+import socket
 import threading
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
 from tests.harness.http import call, open_api
-from tests.harness.node import make_settings
+from tests.harness.node import DirectNode, make_settings
+from tests.sim import mutants
+from wheelsched.model.keys import STATE
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store import group_commit
+from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]  # opening a store calls fsync
@@ -71,3 +77,67 @@ async def test_commands_that_did_not_fit_into_an_entry_do_not_wait_for_a_tick(tm
         monkeypatch.setattr(node.replicas, "_commands_max", lambda _group, _inbox: 1)
         await call(node, "POST", "/v1/jobs:batch", {"jobs": [LATER] * 5})
         assert syncs.on_loop == [True] * 5
+
+
+async def test_an_entry_is_applied_between_its_writeback_and_its_fsync(tmp_path, monkeypatch):
+    monkeypatch.setattr(group_commit, "QUICK_MS", 10**6)
+    async with node_on_disk(tmp_path) as (node, syncs):
+        before, seen = node.replicas.group_state(0).applied_index, []
+        node.store._writeback.start = syncs.on_sync = lambda: seen.append(node.replicas.group_state(0).applied_index - before)
+        await call(node, "POST", "/v1/jobs", LATER)
+        assert seen == [0, 1]
+
+
+def quick_node(faults=None, **options):
+    node = DirectNode(settings=make_settings({"cluster": {"group_count": 1}}), **options)
+    node.store = MemoryStore(faults=faults)
+    node.store.is_quick = True
+    return node
+
+
+async def loses_an_acknowledged_job():
+    """Cut the power as soon as a caller learns of its job."""
+    node = quick_node()
+    await node.open()
+    job = await node.create("mail", delay_s=60)
+    await node.crash_and_restart()
+    is_lost = await node.node.jobs.read(node.tenant, job.job_id) is None
+    await node.close()
+    return is_lost
+
+
+async def test_a_power_cut_right_after_the_response_loses_nothing():
+    assert not await loses_an_acknowledged_job()
+
+
+async def test_the_same_power_cut_catches_a_node_that_responds_before_its_fsync():
+    with mutants.planted(next(bug for bug in mutants.BUGS if bug.name == "single node responds before fsync")):
+        assert await loses_an_acknowledged_job()
+
+
+async def test_no_socket_gets_anything_between_applying_and_the_fsync():
+    node = quick_node(syncs := SyncRecorder(), serve=True)
+    await node.open()
+    loop, sockets, seen = asyncio.get_running_loop(), [], []
+
+    async def send(method, path, body=None):
+        sockets.append(own := stack.enter_context(socket.socket()))
+        own.setblocking(False)
+        await loop.sock_connect(own, ("127.0.0.1", int(node.url.rpartition(":")[2])))
+        data = b"" if body is None else json.dumps(body).encode()
+        head = f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"
+        await loop.sock_sendall(own, head.encode() + data)
+
+    with ExitStack() as stack:
+        cursor = (await node.client.events.list()).next_cursor
+        await send("GET", f"/v1/events?cursor={cursor}&wait_s=20")
+        await send("POST", "/v1/claims", {"queues": ["mail"], "wait_s": 20})
+        for _ in range(200):
+            await asyncio.sleep(0)
+        syncs.on_sync = lambda: seen.append((len(node.store.scan(STATE, b"", b"", 10)), select.select(sockets, [], [], 0)[0]))
+        await send("POST", "/v1/jobs", {"queue": "mail", "payload": "secret"})
+        for own in sockets:
+            assert b'"job_' in await loop.sock_recv(own, 65_536)
+        assert seen[0] == (1, [])
+        syncs.on_sync = lambda: None
+    await node.close()

@@ -8,6 +8,13 @@ The order for each batch of `Ready` objects is what makes an acknowledgement dur
 
 Writes continue while an fsync runs. Each one gets a number, and an fsync covers the numbers that were given out before it began.
 A single node with a quick disk instead runs a small fsync at once, on the event loop.
+
+A node outside a cluster also applies a small entry while its quick disk works (`commit_alone`). The write, the applying and the fsync
+are one step of the event loop. This relies on three rules:
+
+- Replies and effects only complete futures. None writes to a socket, or opens a view of the rows for another thread or process.
+- A failed fsync ends the process, because those futures are complete already.
+- The rows follow their entries in the same write-ahead log, so a crash cannot keep a row and lose its entry.
 """
 
 from __future__ import annotations
@@ -92,6 +99,37 @@ class RaftLogWriter:
         self.written = 0  # number of the last write that needs an fsync
         self.synced = 0  # number of the last write that is known to be durable
         self.proposed = 0  # number of the last write that holds entries proposed by this node
+
+    def commit_alone(self) -> None:
+        """Write a single node's new entries, apply them and make them durable. Do nothing unless that will be quick."""
+        taken, size = [], 0
+        for replica in self._dirty:
+            if replica.raft.has_only_new_entries():
+                assert replica.raft.leadership is not None
+                taken.append(replica)
+                size += replica.raft.leadership.uncommitted_bytes
+        if not taken or self.written != self.synced or self._committed.entries or self._directory_format < NEWEST_FORMAT:
+            return
+        if not self._store.can_sync_quickly(size):
+            return
+        puts: Puts = {RAFT_META: {}, RAFT_LOG: {}}
+        for replica in taken:
+            del self._dirty[replica]
+            entries, hard_state = replica.raft.commit_alone()
+            self._log.append(puts, replica.group, entries, hard_state)
+            for entry in entries:
+                self._committed.add(replica, entry)
+        self._store.write(puts)
+        self._store.start_writeback()
+        try:
+            self._committed.apply_some()
+        finally:  # Even if an entry raises, the replies to those before it will be sent.
+            self._sync_applied()
+
+    def _sync_applied(self) -> None:
+        took_ms = self._store.sync_here()
+        self.written = self.synced = self.written + 1
+        self._on_commit_ms(took_ms)
 
     def collect(self) -> None:
         """Take the pending output (`Ready`) of all Raft cores and write it as one batch. Repeat while that causes more output."""

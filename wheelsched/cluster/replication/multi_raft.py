@@ -30,7 +30,7 @@ from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import RaftLogWriter
-from wheelsched.cluster.replication.peer_outbox import PeerOutbox, RaftMessageSender
+from wheelsched.cluster.replication.peer_outbox import NullPeerSender, PeerOutbox, RaftMessageSender
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ProposalReplyCollector, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
@@ -152,6 +152,7 @@ class MultiRaft:
         self._log = raft_log
         self._clock = clock
         self._peers = peers
+        self._is_single_node = isinstance(peers, NullPeerSender)  # In a cluster, an effect may send to a peer at once.
         self._on_effects = on_effects
         self._on_replaced = on_replaced
         self._commands_max = commands_max
@@ -701,6 +702,8 @@ class MultiRaft:
                     self._leaderships.ask_reads(replica)
             self._cut_entries()
             synced = self._writer.synced
+            if self._is_single_node and self._dirty:
+                self._writer.commit_alone()
             self._writer.collect()
             if self._inboxes.busy and self._writer.synced != synced:
                 self._wake.set()  # the fsync is over already, so its end will not wake the loop for the commands that are left

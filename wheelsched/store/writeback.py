@@ -1,0 +1,51 @@
+"""Lets the disk begin with RocksDB's write-ahead log (WAL) before the fsync, so that the event loop can work meanwhile.
+
+This is only a hint, and only Linux has the system call. The fsync that follows makes the data durable, and reports any error.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from pathlib import Path
+from typing import Final
+
+_SYNC_FILE_RANGE_WRITE: Final = 2
+_WHOLE_FILE: Final = ctypes.c_int64(0), ctypes.c_int64(0)
+_sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.platform == "linux" else None
+
+
+class WalWriteback:
+    """Follows the newest WAL file. It keeps no file open, because that would keep a deleted one on the disk."""
+
+    def __init__(self, db_path: Path) -> None:
+        self._db_path = db_path
+        self._path = ""
+        self._size = 0
+
+    def start(self) -> None:
+        """Ask the kernel to start writing the WAL's changed pages, without waiting for them. Call this after a write."""
+        if _sync_file_range is None or self._start_if_grown():
+            return
+        try:
+            numbers = [int(name[:-4]) for name in os.listdir(self._db_path) if name.endswith(".log") and name[:-4].isdecimal()]
+        except OSError:
+            return
+        self._path, self._size = str(self._db_path / f"{max(numbers, default=0):06}.log"), 0
+        self._start_if_grown()
+
+    def _start_if_grown(self) -> bool:
+        """Return False if the file is gone or has not grown, which means that RocksDB has begun another."""
+        assert _sync_file_range is not None
+        try:
+            file = os.open(self._path, os.O_RDONLY)
+        except OSError:
+            return False
+        try:
+            size_before, self._size = self._size, os.lseek(file, 0, os.SEEK_END)
+            if has_grown := self._size > size_before:
+                _sync_file_range(file, *_WHOLE_FILE, _SYNC_FILE_RANGE_WRITE)
+            return has_grown
+        finally:
+            os.close(file)
