@@ -107,6 +107,14 @@ class Postgres:
             "initdb", "-D", str(data), "-U", "bench", "--auth-local=trust", "--auth-host=md5", "-E", "UTF8", "--locale=C", "--no-sync"
         )
 
+    @property
+    def url(self) -> str:
+        return f"postgresql://bench:{self.password}@127.0.0.1:{self.port}/postgres"
+
+    def copy_from(self, primary: Postgres) -> None:
+        """Make this server a standby of `primary`, instead of calling `initdb`."""
+        self._run("pg_basebackup", "-d", primary.url, "-D", str(self.directory / "data"), "-R", "--checkpoint=fast", "--no-sync")
+
     def server_command(self) -> list[str]:
         settings = {
             "listen_addresses": "127.0.0.1",
@@ -195,8 +203,11 @@ class Postgres:
 
 
 @contextmanager
-def postgres() -> Iterator[Postgres | None]:
-    """A server for as long as the block lasts; None where none is installed."""
+def postgres(primary: Postgres | None = None) -> Iterator[Postgres | None]:
+    """A server for as long as the block lasts; None where none is installed.
+
+    With `primary`, it is a standby of that server, and may still be starting.
+    """
     tools = binaries()
     if tools is None:
         yield None
@@ -206,12 +217,16 @@ def postgres() -> Iterator[Postgres | None]:
     try:
         as_user = unprivileged(directory)
         server = Postgres(tools, directory, as_user)
-        server.initdb()
+        if primary is None:
+            server.initdb()
+        else:
+            server.copy_from(primary)
         with (directory / "server.log").open("wb") as log:
             process = subprocess.Popen(server.server_command(), stdout=log, stderr=log, cwd=directory, start_new_session=True, **as_user)
         server.pid = process.pid
-        server.wait_ready()
-        server.reset()
+        if primary is None:
+            server.wait_ready()
+            server.reset()
         yield server
     finally:
         if process is not None:

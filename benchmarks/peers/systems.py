@@ -71,7 +71,7 @@ def _redis_port(untuned: Untuned | None) -> Iterator[str]:
 def _postgres_url() -> Iterator[str]:
     with postgres() as server:
         assert server is not None
-        yield f"postgresql://bench:{server.password}@127.0.0.1:{server.port}/postgres"
+        yield server.url
 
 
 def all_systems(baseline: Path | None = None, untuned: Untuned | None = None) -> dict[str, System]:

@@ -19,7 +19,10 @@ import shutil
 import subprocess
 import sys
 from bisect import bisect
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from statistics import mean, median
@@ -70,7 +73,18 @@ async def try_create(load: TenantLoad, tenant: int, at_ms: float) -> bool:
     return await load.try_create(tenant, load.job(tenant, PRECISE, at_ms + DELAY_MS, is_callback=tenant % 10 > 0))
 
 
-async def run_step(cluster: ClusterProcesses, load: TenantLoad, tenants: int, rate: int, seconds: float, ramp_ms: int = RAMP_MS) -> Step:
+async def add_consumers(load: TenantLoad, tenants: int, *, has_workers: bool = True) -> None:
+    """Give every tenth tenant a worker, and the others a callback host. Without `has_workers`, all get a callback host."""
+    for tenant in range(tenants):
+        if tenant % 10 or not has_workers:
+            await load.add_receiver(tenant, 0.05 + 0.25 * tenant / tenants)
+        else:
+            load.add_worker(tenant)
+
+
+async def run_step(
+    read_cpu_s: Callable[[], float], load: TenantLoad, tenants: int, rate: int, seconds: float, ramp_ms: int = RAMP_MS
+) -> Step:
     """Send creates at `rate`, whether or not earlier ones have returned, and wait until all their jobs have started."""
     rng, took_ms, earlier = random.Random(rate), list[float](), load.started_count
 
@@ -81,9 +95,9 @@ async def run_step(cluster: ClusterProcesses, load: TenantLoad, tenants: int, ra
 
     async def measure_cores() -> float:
         await asyncio.sleep(ramp_ms / 1000)
-        before_s, began_ms = cpu_s(cluster), now_ms()
+        before_s, began_ms = read_cpu_s(), now_ms()
         await asyncio.sleep(seconds)
-        return (cpu_s(cluster) - before_s) * 1000 / (now_ms() - began_ms)
+        return (read_cpu_s() - before_s) * 1000 / (now_ms() - began_ms)
 
     span_ms, start_ms = ramp_ms + seconds * 1000, now_ms()
     arrivals = sorted(start_ms + rng.random() * span_ms for _ in range(round(rate * span_ms / 1000)))
@@ -105,7 +119,7 @@ async def at_rates(arguments: argparse.Namespace, cluster: ClusterProcesses, loa
         rates = [round(rates[0] * STEP**number) for number in range(arguments.steps)]
     figures, best = [], 0
     for rate in rates:
-        step = await run_step(cluster, load, arguments.tenants, rate, arguments.seconds, ramp_ms)
+        step = await run_step(partial(cpu_s, cluster), load, arguments.tenants, rate, arguments.seconds, ramp_ms)
         note = f"create p99 {step.create_p99_ms:,.0f} ms, {step.rejected:,} rejected"
         figures += [
             Figure(f"CPU at {rate:,} a second", step.cores, "cores", note=f"{step.cores * 1000 / rate:.2f} ms per job"),
@@ -118,21 +132,30 @@ async def at_rates(arguments: argparse.Namespace, cluster: ClusterProcesses, loa
     return [*figures, Figure(HIGHEST, best, "jobs/s", note=note)] if is_search else figures
 
 
-async def saturated(arguments: argparse.Namespace, cluster: ClusterProcesses, load: TenantLoad, ramp_ms: int) -> list[Figure]:
-    """Create jobs as fast as the cluster starts them, and count the starts."""
+@asynccontextmanager
+async def saturating(load: TenantLoad, tenants: int, caller_count: int) -> AsyncIterator[None]:
+    """Create jobs as fast as they start for as long as the block lasts. Then wait until all of them have started."""
     rng, accepted_at_ms, earlier, is_over = random.Random(1), list[float](), load.started_count, False
 
     async def call() -> None:
         while not is_over:
             is_behind = bisect(accepted_at_ms, now_ms() - DELAY_MS - LATE_MS) > load.started_count - earlier
-            if not is_behind and await try_create(load, rng.randrange(arguments.tenants), now_ms()):
+            if not is_behind and await try_create(load, rng.randrange(tenants), now_ms()):
                 accepted_at_ms.append(now_ms())
             else:
                 await asyncio.sleep(0.1)
 
     async with asyncio.TaskGroup() as callers:
-        for _ in range(arguments.callers):
+        for _ in range(caller_count):
             callers.create_task(call())
+        yield
+        is_over = True
+    await load.wait_started(earlier + len(accepted_at_ms))
+
+
+async def saturated(arguments: argparse.Namespace, cluster: ClusterProcesses, load: TenantLoad, ramp_ms: int) -> list[Figure]:
+    """Create jobs as fast as the cluster starts them, and count the starts."""
+    async with saturating(load, arguments.tenants, arguments.callers):
         await asyncio.sleep(ramp_ms / 1000)
         purged_before, run_before = await count_purged(load, arguments.tenants)
         before_s, began_ms, started, memory_mib = cpu_s(cluster), now_ms(), load.started_count, []
@@ -141,8 +164,6 @@ async def saturated(arguments: argparse.Namespace, cluster: ClusterProcesses, lo
             memory_mib.append(largest_rss_mib(cluster))
         used_s, took_ms, count = cpu_s(cluster) - before_s, now_ms() - began_ms, load.started_count - started
         purged, run = await count_purged(load, arguments.tenants)
-        is_over = True
-    await load.wait_started(earlier + len(accepted_at_ms))
     third = MEMORY_SAMPLES // 3
     middle_mib, last_mib = mean(memory_mib[third:-third]), mean(memory_mib[-third:])
     growth_max = MEMORY_GROWTH_MAX if arguments.seconds >= 1_800 else None  # a shorter run is still filling RocksDB's caches
@@ -180,12 +201,8 @@ def on_real_nodes(arguments: argparse.Namespace, build: Build) -> list[Figure]:
 
     async def measure(cluster: ClusterProcesses, ramp_ms: int, credentials: Credentials | None = None) -> list[Figure]:
         async with open_load(cluster, tenants, credentials=credentials) as load:
-            for tenant in range(tenants):
-                if tenant % 10:
-                    await load.add_receiver(tenant, 0.05 + 0.25 * tenant / tenants)
-                else:
-                    load.add_worker(tenant)
-            await run_step(cluster, load, tenants, tenants, 0.5)  # creates the queues, signing keys and connections
+            await add_consumers(load, tenants)
+            await run_step(partial(cpu_s, cluster), load, tenants, tenants, 0.5)  # creates the queues, signing keys and connections
             return [*await part(arguments, cluster, load, ramp_ms), await purged_share(load, tenants)]
 
     if arguments.new:

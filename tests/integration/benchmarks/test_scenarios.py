@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from benchmarks.baselines.postgres import binaries
 from benchmarks.harness.aged import aged_tree
 from benchmarks.harness.common import ROOT, end_group
 from benchmarks.scenarios import bad_day, peers, scripts
@@ -38,6 +39,11 @@ def need_program(name):
 def need_peers():
     if missing := list(peers.find_missing()):
         pytest.skip(f"needs {'; '.join(missing)}")
+
+
+def need_postgres():
+    if binaries() is None:
+        pytest.skip("needs the PostgreSQL server programs")
 
 
 def need_namespaces():
@@ -112,6 +118,12 @@ RUNS = [
     Run("memory retries --jobs 1000 --limit-mib 160", measured("retries") | {"checks without the warning": 0}, soak=True),
     Run("memory release --jobs 100 --seconds 2", measured("used after the burst", "lateness, max"), soak=True),
     Run("memory waiting --jobs 10000 --kind fair --kind flow", measured("flow"), soak=True),
+    Run(
+        "cluster_cost --baseline . --rounds 1 --seconds 1 --tenants 10 --callers 2 --groups 4",
+        measured("PostgreSQL: saturated rate", "idle CPU, to baseline", "CPU per job at 20 a second, to PostgreSQL"),
+        soak=True,
+        need=need_postgres,
+    ),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
         "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",
