@@ -24,6 +24,7 @@ from benchmarks.baselines.postgres import START_S_MAX, Postgres, postgres
 from benchmarks.harness.client import instant_ms, run_loop
 from benchmarks.harness.common import ROOT, BenchmarkFailed
 from benchmarks.harness.tenant_load import TenantLoad
+from wheelsched.runtime.system_calls import allow_open_files
 
 POLL_S: Final = 0.04
 IDLE_POLL_S: Final = 1.0
@@ -128,4 +129,5 @@ async def dispatch(url: str) -> None:
 
 
 if __name__ == "__main__":
+    allow_open_files()  # it keeps several connections to each of hundreds of hosts
     run_loop(dispatch(os.environ[_URL_VARIABLE]))
