@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from wheelsched.cli.retention_warning import confirm_retention
 from wheelsched.cli.shared.batch_requests import each
 from wheelsched.cli.shared.callback_options import parse_statuses
 from wheelsched.cli.shared.errors import OK
@@ -19,7 +20,7 @@ from wheelsched.cli.shared.output import print_notice
 from wheelsched.cli.shared.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import format_instant, parse_instant
-from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.limits import PAGE_MAX, RETENTION_MS_DEFAULT
 from wheelsched.core.retry_policies import CURVE_FIELDS
 from wheelsched.core.schemas.declarations import DeclaredField
 from wheelsched.core.schemas.queues import QueuePut
@@ -222,8 +223,9 @@ def change_parsing(setting: DeclaredField) -> dict[str, Any]:
 @setting_options(QueuePut, change_parsing)
 @retry_curve_options
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
+@click.option("--yes", is_flag=True, help="Do not ask before shortening the retention of existing jobs.")
 @remote_options
-def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
+def set_(session: CommandContext, queue: str, reset: bool, yes: bool, **given: Any) -> int:
     """Change the given settings of a queue.
 
     \b
@@ -241,6 +243,8 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
         changes["retry"] = changes.get("retry", {}) | curve
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
+    if reset or "retention_s" in changes:
+        confirm_retention(session.remote, queue, changes.get("retention_s", RETENTION_MS_DEFAULT / 1_000), yes=yes)
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
     session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
     for warning in answer.get("warnings", ()):

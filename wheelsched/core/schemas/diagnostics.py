@@ -323,6 +323,10 @@ class BulkPreview(ResponseModel, kw_only=True):
     statuses: Annotated[dict[str, int], Meta(description="The number of jobs by status.")] | UnsetType = UNSET
     linked: Annotated[int, Meta(description="How many children and tasks go with the jobs, without matching.")] | UnsetType = UNSET
     is_linked_exact: Annotated[bool, Meta(description="If false, `linked` is a lower bound.")] | UnsetType = UNSET
+    failing: (
+        Annotated[list[Job], Meta(description="Up to 20 flows and parents that become DEAD without the cancelled tasks and children.")]
+        | UnsetType
+    ) = UNSET
 
 
 class BulkResult(ResponseModel, kw_only=True):

@@ -33,6 +33,7 @@ class SelectionSummary(msgspec.Struct, array_like=True):
     is_linked_exact: bool = True
     visited: int = 0  # how many children and tasks one leader has examined
     cancelled_work: int = 0  # the selected jobs that a redrive would reject, because their flow or parent was cancelled; not in `count`
+    failing: list[JobRecord] = []  # some of the flows and parents that a cancellation would make DEAD
 
     def add_job(self, record: JobRecord) -> None:
         task, run = task_of(record.spec), record.state.run
@@ -57,6 +58,7 @@ class SelectionSummary(msgspec.Struct, array_like=True):
             self._add_work(work, count)
         self._add_upcoming(other.upcoming_runs, other.upcoming_schedules)
         self.examples = (self.examples + other.examples)[:_EXAMPLES_MAX]
+        self.failing = (self.failing + other.failing)[:NAMES_SHOWN]
 
     def largest(self, most: int) -> list[tuple[Work, int]]:
         return heapq.nsmallest(most, self.by_work.items(), key=lambda item: (-item[1], item[0]))

@@ -344,6 +344,8 @@ export interface BulkPreview {
   linked?: number;
   /** If false, `linked` is a lower bound. */
   isLinkedExact?: boolean;
+  /** Up to 20 flows and parents that become DEAD without the cancelled tasks and children. */
+  failing?: Array<Job>;
 }
 
 export interface BulkRedrive {
