@@ -192,7 +192,7 @@ async def test_a_job_shows_its_handlers_key_and_offers_a_large_result(user: User
     (claimed,) = await node.client.claim("large-results")
     await node.client.complete(claimed.lease_token, result="x" * 100_000)
     await user.write("Search", job.job_id, enter=True)
-    await user.sees(claimed.idempotency_key, "100,002 bytes, which is too large to show.")
+    await user.sees(claimed.idempotency_key, "100,002 bytes, which is too large to show in full.")
 
 
 async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:

@@ -1,4 +1,4 @@
-// A parent's children: how many have finished and how, and the first few of them.
+// A parent's children: how many have finished and how, and a few of them, with those that failed first.
 
 import { href, usePoll } from "./api.js";
 import { count, number } from "./format.js";
@@ -15,8 +15,15 @@ const STATUSES = {
   Skipped: ["SKIPPED"],
 };
 
+async function firstChildren(get, parent) {
+  const lists = [STATUSES.Dead, [...STATUSES.Cancelled, ...STATUSES.Skipped], STATUSES.Total];
+  const pages = await Promise.all(lists.map((status) => get("jobs", { parent, status, limit: SHOWN, view: "preview" })));
+  const byId = new Map(pages.flatMap(({ jobs }) => jobs).map((job) => [job.job_id, job]));
+  return { jobs: [...byId.values()].slice(0, SHOWN) };
+}
+
 export function Children({ parent: { job_id: parent, children, close_by } }) {
-  const poll = usePoll((get) => get("jobs", { parent, limit: SHOWN, view: "preview" }), 5);
+  const poll = usePoll((get) => firstChildren(get, parent), 5);
   function figure([title, status]) {
     const jobs = children[title.toLowerCase()];
     return [title, jobs ? html`<a href=${href("jobs", { parent, status })}>${number(jobs)}</a>` : "0"];

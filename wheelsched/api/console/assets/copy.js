@@ -5,7 +5,7 @@ import { mayHaveApplied } from "./changes.js";
 import { ActionButton } from "./dialogs.js";
 import { defineAction, fieldError } from "./draft.js";
 import { DELAY, createJob } from "./enqueue.js";
-import { JobFields, jobFields } from "./job-fields.js";
+import { JobFields, RETRY_OPTIONS, jobFields, retryOf } from "./job-fields.js";
 import { members, objectText } from "./json-text.js";
 import { html } from "./parts.js";
 
@@ -66,7 +66,7 @@ const COPY = defineAction("copy-job", {
     const { job_id } = await createJob(send, values, {
       labels: { ...job.labels, ...(isCelery && { retry: undefined }) },
       target: { ...job.target, timeout_s: undefined },
-      ...(!changed("delays_s") && { retry }),
+      retry: changed(...RETRY_OPTIONS) ? retryOf(values, job.retry) : retry,
       timeout_s: isGiven("timeout_s") ? job.timeout_s : undefined,
       start_deadline_s: unmetDeadline(job),
     });

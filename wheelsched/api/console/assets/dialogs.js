@@ -118,6 +118,9 @@ function Form({ draft, Buttons }) {
     field?.focus();
     (field?.parentElement ?? element.current.querySelector("[role=alert]"))?.scrollIntoView({ block: "nearest" });
   }, [draft.failures]);
+  useLayoutEffect(() => {
+    if (draft.warning) element.current.querySelector("[role=alert]").scrollIntoView({ block: "nearest" });
+  }, [draft.warning]);
 
   const verb = textOf(action.verb, draft);
   const isReady = Boolean(verb) && (action.isReady?.(draft) ?? true);
@@ -140,6 +143,7 @@ function Form({ draft, Buttons }) {
         </div>
       `
       }
+      ${draft.warning && html`<${Warning} draft=${draft} />`}
       <${Problem} error=${!(change.isUnknown && error?.title === "No response") && error}>
         ${error?.path && html`<p><a href=${href(error.path)}>Open it</a></p>`}
       <//>
@@ -148,6 +152,22 @@ function Form({ draft, Buttons }) {
         ${verb && html`<${Button} key="submit" needs=${action.needs} type="submit" class=${action.look ?? "primary"} disabled=${!isReady} aria-busy=${isBusy}>${verb}<//>`}
       <//>
     </form>
+  `;
+}
+
+/** Only this button confirms, so that neither a second Enter nor a double click can. */
+function Warning({ draft }) {
+  function confirm({ target }) {
+    target.form.querySelector("[type=submit]").focus(); // this button is about to go
+    draft.confirm();
+    run(draft);
+  }
+  return html`
+    <div class="notice warn" role="alert">
+      <strong>Confirm this change</strong>
+      <p>${draft.warning.text}</p>
+      <div class="row"><${Button} class="danger" onClick=${confirm}>${draft.action.confirmVerb}<//></div>
+    </div>
   `;
 }
 
@@ -160,16 +180,19 @@ function usePreview(draft) {
   }, [draft, draft.previewRound, isWaitingForLogin]);
 }
 
-function DraftField({ draft, name, field: { parse, when, pointers, isOptionalInPreview, value, hint, ...rest }, text }) {
+function DraftField({ draft, name, field, text }) {
+  const { parse, when, pointers, isOptionalInPreview, inWords, echoes, replacedBy, value, hint, ...rest } = field;
   if (rest.type === "checkbox") {
     return html`<${Checkbox} ...${rest} name=${name} checked=${Boolean(text)} onChange=${({ target }) => draft.edit(name, target.checked || "")} />`;
   }
   const error = draft.errors[name];
   const id = `${draft.action.name}-${name}-note`;
-  const note = error ?? textOf(hint, draft);
+  const loss = draft.isReplaced(name) && `Saving clears this, because “${draft.fields[replacedBy].label}” replaces it.`;
+  const echo = draft.echo(name);
+  const note = error || loss || (echo && `That is ${echo}.`) || textOf(hint, draft);
   return html`
     <${Field} ...${rest} label=${textOf(rest.label, draft)} name=${name} value=${text} onInput=${({ target }) => draft.edit(name, target.value)}
-      aria-invalid=${Boolean(error)} aria-describedby=${note ? id : null}
-      hint=${note && html`<span id=${id} class=${error && "toned bad"}>${note}</span>`} />
+      placeholder=${textOf(rest.placeholder, draft)} aria-invalid=${Boolean(error)} aria-describedby=${note ? id : null}
+      hint=${note && html`<span id=${id} class=${error ? "toned bad" : loss ? "toned warn" : null}>${note}</span>`} />
   `;
 }

@@ -2,6 +2,7 @@
 
 import { currentIdentity, shownTenant, state } from "./api.js";
 import { Change, mayHaveApplied } from "./changes.js";
+import { inFormWords } from "./field-errors.js";
 
 /** Every action by name, once its module has loaded. The browser tests walk this, and lose a response of each action. */
 export const ACTIONS = new Map();
@@ -17,12 +18,15 @@ export const ACTIONS = new Map();
  * - `load(subject)`: returns the current subject, before the dialog opens.
  * - `fields(subject)`: returns the fields by name. Each has the properties of a `Field`, with its initial `value`, and may have `parse(text)`,
  *   `when(texts, draft)` if it is not always shown, and the `pointers` that the node's errors have for it, if not `/name`.
- *   Its `label` and `hint` may be functions of the draft.
+ *   Its `label`, `hint` and `placeholder` may be functions of the draft. `inWords(number)` adds its unit to a number, and a field that
+ *   `echoes` shows a typed value in those words. Typing into the field that it is `replacedBy` clears its stored value.
  * - `preview`: `{ on, load(values, subject) }` loads `draft.preview` whenever one of the fields `on` changes.
  * - `body(draft, fields)`: says what will happen. `fields(...names)` shows those fields, or all of them.
  * - `submit(values, { send, subject, preview, changed, earlier, redraw })`: makes the change, with the `send` of `changes.js`. It returns what
  *   happened, as text or as `{ text, next }` with the page to open, or nothing to keep the dialog open. `earlier` lists the values of the
  *   tries whose outcome is unknown, and `changed(...names)` tells whether one of those fields differs from the subject.
+ * - `warn(values, { subject, changed })`: returns what the change would destroy, if anything. The user must then confirm it with the
+ *   button `confirmVerb`.
  * - `isEdit`: the form edits stored values. They are loaded again before saving, to find other people's changes.
  * - `isImmediate`: the button acts without asking.
  * - `repeatRisk(texts)`: returns a warning if repeating the change is not safe.
@@ -49,6 +53,7 @@ export class Draft {
   edits = {}; // the texts that differ from the subject's
   errors = {}; // by field
   error = null; // one that belongs to no field
+  warning = null; // { text, values }: what the user has yet to confirm
   preview;
   previewRound = 0; // counts the edits that have outdated the preview
   isBusy = false;
@@ -56,6 +61,8 @@ export class Draft {
   onChange = () => {};
   #seen = {}; // for each edit, the stored text that it is meant to replace
   #earlier = []; // the values of the tries whose outcome is unknown
+  #confirmed; // the values whose warning the user has confirmed
+  #isRejected = false; // whether the errors come from submitting, in which case no preview may replace them
   #id;
   #tenant = currentIdentity().tenant;
 
@@ -87,6 +94,22 @@ export class Draft {
     return Object.keys(fields).filter((name) => fields[name].when?.(texts, this) ?? true);
   }
 
+  /** Returns whether saving clears a field's stored value, because the user has filled in its alternative. */
+  isReplaced(name) {
+    return Boolean(this.edits[this.fields[name].replacedBy]?.trim() && !(name in this.edits) && this.texts[name]);
+  }
+
+  /** Returns what was typed into a field that `echoes`, in words, if it is valid. */
+  echo(name) {
+    const { echoes, inWords } = this.fields[name];
+    const value = echoes && name in this.edits && this.#valueOrError(name, this.edits[name]);
+    return typeof value === "number" ? inWords(value) : null;
+  }
+
+  confirm() {
+    this.#confirmed = this.warning.values;
+  }
+
   set(changes) {
     Object.assign(this, changes);
     this.onChange();
@@ -104,7 +127,8 @@ export class Draft {
     }
     const isPreviewed = this.action.preview?.on.includes(name);
     for (const each of isPreviewed ? this.action.preview.on : [name]) delete this.errors[each];
-    this.set(isPreviewed ? { preview: undefined, previewRound: this.previewRound + 1, error: null } : {});
+    if (isPreviewed) this.#isRejected = false;
+    this.set({ warning: null, ...(isPreviewed && { preview: undefined, previewRound: this.previewRound + 1, error: null }) });
   }
 
   /** Loads the preview, unless a required field is still blank. It is dropped if an edit has outdated it meanwhile. */
@@ -115,21 +139,23 @@ export class Draft {
     if (names.some((name) => fields[name].required && !fields[name].isOptionalInPreview && !texts[name])) return;
     try {
       const preview = await this.action.preview.load(this.#parse(names), this.subject);
-      if (isCurrent()) this.set({ preview, error: null });
+      if (isCurrent()) this.set(this.#isRejected ? { preview } : { preview, error: null });
     } catch (error) {
-      if (isCurrent()) this.set(this.#placed(error));
+      if (isCurrent() && !this.#isRejected) this.set(this.#placed(error));
     }
   }
 
   /** Makes the change, but not twice at once. Returns `{ text, next }` if it is complete. */
   async submit() {
     if (this.isBusy) return;
-    this.set({ isBusy: true, error: null, errors: {} });
+    this.#isRejected = false;
+    this.set({ isBusy: true, error: null, errors: {}, warning: null });
     try {
       return await this.#submit();
     } catch (error) {
       if (error.path) this.change = new Change(); // the key has been used
       if (!this.change.isUnknown) this.#settle();
+      this.#isRejected = true;
       this.set({ ...this.#placed(error), failures: this.failures + 1 });
     } finally {
       this.set({ isBusy: false });
@@ -149,12 +175,16 @@ export class Draft {
     );
     const edits = { ...this.edits };
     const earlier = [...this.#earlier];
+    const changed = (...wanted) => wanted.some((name) => names.includes(name));
+    if (action.warn && JSON.stringify(values) !== this.#confirmed) {
+      const text = await action.warn(values, { subject: this.subject, changed });
+      if (text) return this.set({ warning: { text, values: JSON.stringify(values) } });
+    }
     let result = change.isUnknown
       ? "Saved. These values had been stored already."
       : "Nothing was changed, because these are the stored values.";
     if (!action.isEdit || names.length) {
       if (this.#id) state.unsettled.set(this.#id, { key: change.key, edits, seen: { ...this.#seen }, tries: [...earlier, values] });
-      const changed = (...wanted) => wanted.some((name) => names.includes(name));
       const send = (...request) =>
         change.send(identity, ...request).catch((error) => {
           if (mayHaveApplied(error)) this.#earlier.push(values);
@@ -175,6 +205,7 @@ export class Draft {
     // A form on a page stays in use, with whatever was typed while the request was under way.
     this.subject = subject;
     this.change = new Change();
+    this.#confirmed = undefined;
     this.edits = action.isEdit ? Object.fromEntries(Object.entries(this.edits).filter(([name, now]) => now !== edits[name])) : this.edits;
     this.#seen = Object.fromEntries(Object.keys(this.edits).map((name) => [name, this.#storedTexts[name]]));
     return { text: change.wasRepeat ? `${text} That had already happened, so nothing was repeated.` : text, next };
@@ -220,13 +251,13 @@ export class Draft {
       return parse ? parse(text) : text;
     } catch (error) {
       // A placeholder such as "No limit" names what a blank field means, so typing it means the same.
-      return text && text === placeholder ? this.#valueOrError(name, "") : error;
+      return text && text === (typeof placeholder === "function" ? placeholder(this) : placeholder) ? this.#valueOrError(name, "") : error;
     }
   }
 
   #parse(names) {
     const { texts } = this;
-    const values = names.map((name) => [name, this.#valueOrError(name, texts[name])]);
+    const values = names.map((name) => [name, this.#valueOrError(name, this.isReplaced(name) ? "" : texts[name])]);
     const invalid = values.filter(([, value]) => value instanceof Error).map(([name, { message }]) => [name, message]);
     if (invalid.length) throw Object.assign(new Error(), { title: "Invalid input", fields: Object.fromEntries(invalid) });
     return Object.fromEntries(values);
@@ -239,9 +270,11 @@ export class Draft {
     if (error.code === "unauthenticated") error.message = "Your login had ended, so the node rejected the last request. Send it again.";
     const fieldAt = (pointer) =>
       shownNames.find((name) => (fields[name].pointers ?? [`/${name}`]).some((own) => `${pointer}/`.startsWith(`${own}/`)));
+    // A message may name a field of a schedule's job without the path to that job.
+    const mentioned = (pointer) => fields[fieldAt(pointer) ?? fieldAt(`/job_template${pointer}`)];
     const parts = error.fields
       ? Object.entries(error.fields)
-      : (error.errors ?? []).map(({ pointer, detail }) => [fieldAt(pointer), detail]);
+      : (error.errors ?? []).map(({ pointer, detail }) => [fieldAt(pointer), inFormWords(detail, fields[fieldAt(pointer)], mentioned)]);
     const placed = parts.filter(([name]) => shownNames.includes(name));
     const others = parts.filter(([name]) => !shownNames.includes(name)).map(([, message]) => message);
     if (error.fields || placed.length) error.message = others.join(" ");

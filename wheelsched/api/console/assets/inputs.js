@@ -4,12 +4,18 @@ import { durationInput, fromInput, parseDuration, toInput } from "./format.js";
 
 export const trimmed = (text) => text.trim();
 
-export const durationField = (seconds) => ({ value: durationInput(seconds), parse: parseDuration });
-export const retentionField = (seconds) => ({ ...durationField(seconds), parse: parseRetention });
+const UNIT_NAMES = { d: "day", h: "hour", m: "minute", s: "second" };
+
+/** Returns a duration with its unit spelled out, as in "1 minute". Somebody who types 1m may mean a month. */
+export const durationWords = (seconds) =>
+  durationInput(seconds).replace(/^(.*)([dhms])$/, (_, amount, unit) => `${amount} ${UNIT_NAMES[unit]}${amount === "1" ? "" : "s"}`);
+
+export const durationField = (seconds) => ({ value: durationInput(seconds), parse: parseDuration, inWords: durationWords });
+export const retentionField = (seconds) => ({ ...durationField(seconds), parse: parseRetention, echoes: true });
 export const numberField = (value) => ({ value: String(value ?? ""), inputmode: "decimal", parse: parseNumber });
 export const instantField = (instant) => ({ type: "datetime-local", required: true, value: toInput(instant), parse: fromInput });
 
-export const delaysField = (delays) => ({ value: delays?.map(durationInput).join(", "), parse: parseDelays });
+export const delaysField = (delays) => ({ value: delays?.map(durationInput).join(", "), parse: parseDelays, inWords: durationWords });
 
 export const priorityField = (value = "default") => ({
   label: "Priority",

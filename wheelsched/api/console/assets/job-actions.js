@@ -13,6 +13,15 @@ import { objectText } from "./json-text.js";
 import { waitsForChildren } from "./pages/jobs.js";
 import { Time, html } from "./parts.js";
 
+/** Returns whether a worker has had a job. A redriven job can be changed until it starts again. */
+const hasStarted = ({ idempotency_key, attempt, attempt_base }) => (attempt_base ? attempt > attempt_base : Boolean(idempotency_key));
+
+/** Says why a parent cannot be redriven, if it needs children that a redrive does not run again. */
+function redriveRefusal({ job_id, last_error, children }) {
+  const isLost = last_error?.code === "children_failed" && children?.cancelled + children?.skipped > 0;
+  return isLost && `Some children were cancelled or skipped. To run it without them, use: wheelsched jobs redrive ${job_id} --when ended`;
+}
+
 export function JobActions({ job }) {
   const { job_id, queue, status } = job;
   const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
@@ -20,15 +29,16 @@ export function JobActions({ job }) {
   const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
   const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
   const isChangeable = ["SCHEDULED", "QUEUED"].includes(status) && !waitsForChildren(job);
+  const refusal = status === "QUEUED" && hasStarted(job) && "This job has started and waits for its next attempt, so it cannot be changed.";
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
   return html`
     ${job.waiting_for && html`<${ActionButton} action=${SIGNAL} subject=${job}>Signal…<//>`}
     ${job.close_by && html`<${ActionButton} action=${CLOSE} subject=${job}>Close…<//>`}
-    ${isChangeable && html`<${ActionButton} action=${EDIT} subject=${job}>Edit…<//>`}
-    ${isChangeable && html`<${ActionButton} action=${RESCHEDULE} subject=${job}>Reschedule…<//>`}
+    ${isChangeable && html`<${ActionButton} action=${EDIT} subject=${job} refusal=${refusal}>Edit…<//>`}
+    ${isChangeable && html`<${ActionButton} action=${RESCHEDULE} subject=${job} refusal=${refusal}>Reschedule…<//>`}
     ${job.tasks && status === "DEAD" && html`<${CancelFlowButton} flow=${job} />`}
     <${CopyJobButton} job=${job} />
-    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
+    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} refusal=${verb === "redrive" && redriveRefusal(job)} />`)}
   `;
 }
 
@@ -74,11 +84,13 @@ const EDIT = defineAction("edit-job", {
   load: loadJob,
   fields: (job) => ({ priority: priorityField(job.priority), ...optionFields(job) }),
   body: (_, fields) => html`<p>A job can be changed until it starts.</p><div class="fields">${fields()}</div>`,
-  async submit(values, { send, subject: { job_id, version }, changed }) {
-    const cleared = OPTIONS.find((name) => changed(name) && values[name] === null);
+  async submit(values, { send, subject: { job_id, version, retry }, changed }) {
+    const hasLimit = (values.delays_s ?? values.max_attempts ?? values.for_s) != null;
+    const isNeeded = (name) => !hasLimit || !["max_attempts", "for_s"].includes(name);
+    const cleared = OPTIONS.find((name) => changed(name) && values[name] === null && isNeeded(name));
     if (cleared) throw fieldError(cleared, "A job cannot go back to the default. Type the value that it should have.");
     const priority = changed("priority") ? values.priority : undefined;
-    await send("PATCH", `jobs/${job_id}`, { priority, ...optionsOf(values, changed) }, { version });
+    await send("PATCH", `jobs/${job_id}`, { priority, ...optionsOf(values, changed, retry) }, { version });
     return "Saved the job.";
   },
 });

@@ -3,13 +3,14 @@
 import { useEffect, useState } from "./vendor/hooks.js";
 import { get } from "./api.js";
 import { fieldError } from "./draft.js";
-import { delaysField, parseJson, priorityField, retentionField, trimmed } from "./inputs.js";
+import { delaysField, durationField, numberField, parseJson, priorityField, retentionField, trimmed } from "./inputs.js";
 import { html } from "./parts.js";
+import { DEFAULT_RETRY } from "./policy.js";
 
 /** Returns the fields for a job's queue, task, priority, payload and options. `at` is the pointer to the job in the request. */
 export const jobFields = ({ queue, task, priority, payload, hasPayload = true, ...job }, at = "") => ({
   queue: { label: "Queue", value: queue, required: true, list: "known-queues", parse: trimmed, pointers: [`${at}/queue`] },
-  task: { label: "Task", value: task, placeholder: "None", list: "known-tasks", parse: trimmed, pointers: [`${at}/labels/task`] },
+  task: { label: "Task", value: task, placeholder: "None", list: "known-tasks", parse: trimmed, pointers: [`${at}/labels`] },
   priority: priorityField(priority),
   payload: {
     label: "Payload",
@@ -24,17 +25,44 @@ export const jobFields = ({ queue, task, priority, payload, hasPayload = true, .
   ...optionFields(job, at),
 });
 
-export const OPTIONS = ["delays_s", "retention_s", "dead_retention_s"];
+export const RETRY_OPTIONS = ["delays_s", "max_attempts", "for_s"];
+export const OPTIONS = [...RETRY_OPTIONS, "retention_s", "dead_retention_s"];
+
+/** Returns a policy's number of attempts, unless that only follows from its period or its list of delays. */
+const ownAttempts = ({ max_attempts, for_s, delays_s } = {}) =>
+  for_s != null || (delays_s && max_attempts === delays_s.length + 1) ? null : max_attempts;
+
+function defaultAttempts({ texts }, retry) {
+  if (texts.for_s.trim()) return "No limit";
+  if (texts.delays_s.trim()) return "One more than the delays";
+  return retry && !retry.delays_s ? `${DEFAULT_RETRY.max_attempts}` : "The usual policy";
+}
 
 /** Returns the fields `OPTIONS`. A flow has no retries of its own. */
 export const optionFields = ({ retry, retention_s, dead_retention_s, tasks }, at = "") => ({
+  max_attempts: {
+    label: "Attempts",
+    ...numberField(ownAttempts(retry)),
+    placeholder: (draft) => defaultAttempts(draft, retry),
+    replacedBy: "for_s",
+    when: () => !tasks,
+    pointers: [`${at}/retry/max_attempts`],
+  },
+  for_s: {
+    label: "Or retry for",
+    ...durationField(retry?.for_s),
+    placeholder: "No period",
+    replacedBy: "max_attempts",
+    when: () => !tasks,
+    pointers: [`${at}/retry/for_s`],
+  },
   delays_s: {
     label: "Retry delays",
     ...delaysField(retry?.delays_s),
     placeholder: retry && !retry.delays_s ? "Its backoff" : "The usual policy",
-    hint: "One for each retry, such as 1m, 10m, 1h. They replace the retry policy.",
+    hint: "Such as 1m, 10m, 1h. They replace the backoff, and the last one repeats.",
     when: () => !tasks,
-    pointers: [`${at}/retry`],
+    pointers: [`${at}/retry/delays_s`],
   },
   retention_s: {
     label: "Keep when finished",
@@ -52,9 +80,16 @@ export const optionFields = ({ retry, retention_s, dead_retention_s, tasks }, at
   },
 });
 
+/** Returns the policy that the fields `RETRY_OPTIONS` describe, if any, with the parts of the `stored` one that have no field. */
+export function retryOf({ delays_s, max_attempts, for_s }, { initial_backoff_s, max_backoff_s, factor, jitter } = {}) {
+  const delays = delays_s ? { delays_s } : { initial_backoff_s, max_backoff_s, factor };
+  const given = Object.entries({ ...delays, max_attempts, for_s }).filter(([, value]) => value != null);
+  return given.length ? { ...Object.fromEntries(given), jitter } : undefined;
+}
+
 /** Returns the members of a request for the fields `OPTIONS`, or for those that pass `isWanted`. A blank field's member is undefined. */
-export const optionsOf = ({ delays_s, retention_s, dead_retention_s }, isWanted = () => true) => ({
-  ...(isWanted("delays_s") && { retry: delays_s ? { delays_s } : undefined }),
+export const optionsOf = ({ retention_s, dead_retention_s, ...values }, isWanted = () => true, storedRetry = undefined) => ({
+  ...(isWanted(...RETRY_OPTIONS) && { retry: retryOf(values, storedRetry) }),
   ...(isWanted("retention_s") && { retention_s: retention_s ?? undefined }),
   ...(isWanted("dead_retention_s") && { dead_retention_s: dead_retention_s ?? undefined }),
 });

@@ -4,8 +4,8 @@ import { usePoll } from "./api.js";
 import { count, exactDuration, number } from "./format.js";
 import { html } from "./parts.js";
 
-const DEFAULT_RETRY = { max_attempts: 6, initial_backoff_s: 10, max_backoff_s: 600, factor: 2 };
-const DEAD_RETENTION_S = 90 * 86_400;
+export const DEFAULT_RETRY = { max_attempts: 6, initial_backoff_s: 10, max_backoff_s: 600, factor: 2 };
+export const DEAD_RETENTION_S = 90 * 86_400;
 const OWN_RETENTION_S_MIN = 60;
 const NO_TIMEOUT_S = 3_153_600_000;
 

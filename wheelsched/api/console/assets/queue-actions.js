@@ -7,6 +7,8 @@ import { count, sum } from "./format.js";
 import { delaysField, durationField, numberField, parseJson, retentionField } from "./inputs.js";
 import { FIELDS } from "./pages/queue_fields.js";
 import { html } from "./parts.js";
+import { DEFAULT_RETRY } from "./policy.js";
+import { retentionWarning } from "./retention-warning.js";
 
 const JITTERS = { "": "Only with a backoff", true: "Wait a random part of the delay", false: "Wait the exact delay" };
 
@@ -40,6 +42,15 @@ function declaredField(
   return { ...common, ...field(value), placeholder, required: !nullable && value !== undefined };
 }
 
+const defaultAttempts = ({ texts }) =>
+  texts["retry/for_s"].trim() ? "No limit" : texts["retry/delays_s"].trim() ? "One more than the delays" : `${DEFAULT_RETRY.max_attempts}`;
+
+/** Describes the longest backoff that applies if none is set. Exact delays have none, and a longer first backoff raises it. */
+function defaultLongestBackoff({ texts }) {
+  if (texts["retry/jitter"] === "false") return "No limit";
+  return texts["retry/initial_backoff_s"].trim() ? "10m, or the first if longer" : "10m";
+}
+
 /** Returns the fields. Each is named by its setting's path in a request, as in `retry/for_s`. */
 function settingFields({ settings }) {
   const retry = (label, name, kind, placeholder, rest) => [
@@ -59,11 +70,11 @@ function settingFields({ settings }) {
   };
   return Object.fromEntries([
     ...FIELDS.map((declared) => [declared.name, declaredField(declared, settings)]),
-    retry("Attempts", "max_attempts", numberField, settings.retry?.delays_s ? String(settings.retry.delays_s.length + 1) : "6"),
-    retry("Or retry for", "for_s", durationField, "No period"),
-    retry("Retry delays", "delays_s", delaysField, "A growing backoff", { hint: "retry.delays_s, such as 1m, 10m, 1h" }),
+    retry("Attempts", "max_attempts", numberField, defaultAttempts, { replacedBy: "retry/for_s" }),
+    retry("Or retry for", "for_s", durationField, "No period", { replacedBy: "retry/max_attempts" }),
+    retry("Retry delays", "delays_s", delaysField, "A growing backoff", { hint: "retry.delays_s, such as 1m, 10m, 1h; they replace the backoff" }),
     retry("First backoff", "initial_backoff_s", durationField, "10s", growing),
-    retry("Longest backoff", "max_backoff_s", durationField, "10m", growing),
+    retry("Longest backoff", "max_backoff_s", durationField, defaultLongestBackoff, growing),
     retry("Backoff factor", "factor", numberField, "2", growing),
     retry("Jitter", "jitter", jitterField),
     ...Object.entries(settings.weights).map(weight),
@@ -80,6 +91,8 @@ const SAVE = defineAction("edit-queue", {
   fields: settingFields,
   body: ({ shownNames }, fields) =>
     html`<div class="fields three">${fields(...shownNames.slice(0, -1))}</div>${fields("callback_rewrites")}`,
+  warn: ({ retention_s }, { subject, changed }) => changed("retention_s") && retentionWarning(subject, retention_s),
+  confirmVerb: "Shorten the retention",
   async submit(values, { send, subject: { name }, changed }) {
     const changes = {};
     // New delays replace the whole policy, so the rest of it must be sent with them.

@@ -8,12 +8,12 @@ import { durationField, trimmed } from "./inputs.js";
 import { JobFields, OPTIONS, checkTask, jobFields, optionsOf, withTask } from "./job-fields.js";
 import { indented, members, objectText } from "./json-text.js";
 import { Time, html } from "./parts.js";
+import { ZONES } from "./time-zones.js";
 
 const KINDS = { cron: "By a cron expression", interval: "At an interval", manual: "Only on demand" };
 const OVERLAPS = { allow: "Run both", forbid: "Skip the new run", replace: "Cancel the old run", buffer_one: "Let one new run wait" };
 const MISSED = { run_latest: "Run the latest", run_all: "Run all", skip: "Skip them" };
 const TIMING = ["kind", "cron", "time_zone", "every_s"];
-const ZONES = Intl.supportedValuesOf("timeZone");
 
 export const NewScheduleButton = ({ queue }) => html`<${ActionButton} action=${CREATE} subject=${{ queue }}>New schedule…<//>`;
 export const EditScheduleButton = ({ name }) => html`<${ActionButton} action=${EDIT} subject=${{ name }}>Edit…<//>`;
@@ -49,17 +49,17 @@ function scheduleFields({ schedule, template = {}, queue }) {
   };
 }
 
-function timingOf({ kind, cron, time_zone, every_s }) {
+/** Returns the members of a request for the fields `TIMING`. The node would count a new interval from now, unless it gets the anchor. */
+function timingOf({ kind, cron, time_zone, every_s }, schedule) {
   if (kind === "cron") return { cron, time_zone };
-  return kind === "interval" ? { every_s } : { cron: null, every_s: null };
+  return kind === "interval" ? { every_s, anchor_at: schedule?.anchor_at } : { cron: null, every_s: null };
 }
 
 function previewRuns(values, { schedule }) {
   if (values.kind === "manual") return null;
-  const timing = timingOf(values);
-  const anchor_at = timing.every_s === schedule?.every_s ? schedule?.anchor_at : undefined;
+  const timing = timingOf(values, schedule);
   const { name = values.name, start_at, end_at, skip_dates } = schedule ?? {};
-  const kept = { anchor_at, start_at, end_at, ...(skip_dates?.length && { skip_dates }) };
+  const kept = { start_at, end_at, ...(skip_dates?.length && { skip_dates }) };
   return dryRun("schedules:preview", { name: name || undefined, ...timing, ...kept, count: 3 });
 }
 
@@ -123,10 +123,10 @@ const EDIT = defineAction("edit-schedule", {
       queue,
       priority,
       ...(changed("task") && { labels: withTask(schedule.job_template.labels, task) }),
-      ...optionsOf(values, changed),
+      ...optionsOf(values, changed, schedule.job_template.retry),
     });
     const body = objectText(changed("queue", "task", "priority", "payload", ...OPTIONS) ? { job_template } : {}, {
-      ...(changed(...TIMING) && timingOf(values)),
+      ...(changed(...TIMING) && timingOf(values, schedule)),
       ...(changed("overlap") && { overlap }),
       ...(changed("missed_runs") && { missed_runs: { ...schedule.missed_runs, policy: missed_runs } }),
     });

@@ -17,6 +17,7 @@ import { attemptsUsed, retention, retryText, timeoutText, useQueueSettings } fro
 import { waitsForChildren } from "./jobs.js";
 
 const AHEAD_MAX = 1000;
+const RESULT_SHOWN_LENGTH = 4000;
 const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed fatally", lease_expired: "lease expired" };
 const outcomeText = (outcome) => OUTCOMES[outcome] ?? spaced(outcome);
 const took = (from, to) => (from && to ? duration(secondsBetween(from, to)) : NONE);
@@ -84,7 +85,7 @@ function Body({ job, waiting, events, attempts }) {
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
         ${job.checkpoint != null && html`<${Checkpoint} of=${job.checkpoint} />`}
-        ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" blob=${job.result_size && `${count(job.result_size, "byte")}, which is too large to show.`} />`}
+        ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" blob=${job.result_size && `${count(job.result_size, "byte")}, which is too large to show in full.`} />`}
       </div>
       <div class="stack">
         <${Payload} job=${job} />
@@ -219,14 +220,24 @@ function Payload({ job }) {
   return html`<${Card} title="Payload"><p class="muted">${why}</p><//>`;
 }
 
-/** A payload or a result: shown indented, but copied and saved byte for byte. A `blob` may be large and no text: it is fetched only to be saved. */
+/** Returns the beginning of a response's text, without downloading the rest. */
+async function beginningOf(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let text = "";
+  for (let piece; text.length < RESULT_SHOWN_LENGTH && !(piece = await reader.read()).done; ) text += piece.value;
+  await reader.cancel();
+  return `${text.slice(0, RESULT_SHOWN_LENGTH)}…`;
+}
+
+/** A payload or a result: shown indented, but copied and saved byte for byte. Of a `blob`, only a result is text, and its beginning is shown. */
 function Bytes({ title, job, part, blob }) {
-  const [{ text, error }, setResult] = useState({});
+  const [{ text, beginning, error }, setResult] = useState({});
   const shown = useMemo(() => text && indented(text), [text]);
   const read = () => getRaw(`jobs/${job.job_id}/${part}`).then((response) => response.blob());
-  const fail = (error) => setResult({ text, error });
+  const fail = (error) => setResult({ text, beginning, error });
   useEffect(() => {
     if (!blob) read().then(async (bytes) => setResult({ text: await bytes.text() }), fail);
+    else if (part === "result") getRaw(`jobs/${job.job_id}/result`).then(beginningOf).then((beginning) => setResult({ beginning }), fail);
   }, [job.version]);
 
   function save(bytes) {
@@ -239,7 +250,13 @@ function Bytes({ title, job, part, blob }) {
     ${text && html`<${Copy} text=${text} what=${part} />`}
     <button class="small" aria-label="Download ${part}" onClick=${() => read().then(save, fail)}>Download</button>
   `;
-  return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? shown}</pre><${Problem} error=${error} /><//>`;
+  return html`
+    <${Card} title=${title} actions=${actions}>
+      ${beginning && html`<p class="muted">${blob}</p>`}
+      <pre tabindex="0">${beginning ?? blob ?? shown}</pre>
+      <${Problem} error=${error} />
+    <//>
+  `;
 }
 
 function Details({ job }) {
