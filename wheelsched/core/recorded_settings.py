@@ -14,7 +14,7 @@ import msgspec
 from wheelsched.core.data_dirs import DATABASE_FOLDER, PRIVATE_FOLDER, SETTINGS_FILE
 
 
-class DirectoryIdentity(msgspec.Struct, frozen=True):
+class DirectoryFingerprint(msgspec.Struct, frozen=True):
     """What tells a directory from its copies. Copied files get other inodes, and a mounted snapshot is another file system.
 
     A clone of a whole disk differs only in its machine. `boot_id` identifies that in all of its containers, and `machine_id` after a
@@ -28,7 +28,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True):
     machine_id: bytes
 
     @classmethod
-    def read(cls, data_dir: str) -> DirectoryIdentity:
+    def read(cls, data_dir: str) -> DirectoryFingerprint:
         """Return the directory's present identity. Raise `OSError` if it has no database."""
         return cls(
             os.fsencode(os.path.realpath(data_dir)),
@@ -38,7 +38,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True):
             _read_id("/etc/machine-id"),
         )
 
-    def matches(self, other: DirectoryIdentity) -> bool:
+    def matches(self, other: DirectoryFingerprint) -> bool:
         is_same_machine = (bool(self.boot_id) and self.boot_id == other.boot_id) or self.machine_id == other.machine_id
         return is_same_machine and (self.path, self.file_system_id, self.inodes) == (other.path, other.file_system_id, other.inodes)
 
@@ -46,7 +46,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True):
 class RecordedSettings(msgspec.Struct, frozen=True):
     """`variables` are the node's `WHEELSCHED_` settings, and `format` is the newest data format that it offered."""
 
-    identity: DirectoryIdentity
+    identity: DirectoryFingerprint
     variables: dict[str, bytes]
     working_dir: bytes
     format: int
@@ -57,7 +57,7 @@ def read_recorded_settings(data_dir: str) -> RecordedSettings | None:
     with suppress(OSError, msgspec.DecodeError), open(os.path.join(data_dir, SETTINGS_FILE), "rb") as file:
         if os.fstat(file.fileno()).st_uid == os.geteuid():  # Root's node would leave files that the worker cannot open.
             recorded = msgspec.json.decode(file.read(), type=RecordedSettings)
-            if recorded.identity.matches(DirectoryIdentity.read(data_dir)):
+            if recorded.identity.matches(DirectoryFingerprint.read(data_dir)):
                 return recorded
     return None
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from wheelsched.cli.processes.own_node import load_own_settings
 from wheelsched.client import Client, Unreachable, stand_in
-from wheelsched.core.recorded_settings import DirectoryIdentity, RecordedSettings
+from wheelsched.core.recorded_settings import DirectoryFingerprint, RecordedSettings
 from wheelsched.core.settings import Settings
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.linux]
@@ -34,7 +34,7 @@ def data_dir(tmp_path):
 
 
 def record(data_dir, **differences):
-    identity = replace(DirectoryIdentity.read(str(data_dir)), **differences)
+    identity = replace(DirectoryFingerprint.read(str(data_dir)), **differences)
     (data_dir / ".worker/settings").write_bytes(msgspec.json.encode(RecordedSettings(identity, {}, b"/", 9)))
 
 

@@ -35,7 +35,7 @@ from wheelsched.core.data_dirs import (
 )
 from wheelsched.core.platforms import lock_nowait
 from wheelsched.core.private_files import private_umask
-from wheelsched.core.recorded_settings import DirectoryIdentity, RecordedSettings, delete_recorded_settings, read_recorded_settings
+from wheelsched.core.recorded_settings import DirectoryFingerprint, RecordedSettings, delete_recorded_settings, read_recorded_settings
 from wheelsched.core.settings import Settings
 from wheelsched.core.tokens import new_token
 from wheelsched.model.formats import offered_format
@@ -133,7 +133,7 @@ def _record_settings(directory: Path, settings: Settings) -> None:
     with suppress(OSError):
         working_dir = os.getcwdb()
     try:
-        identity = DirectoryIdentity.read(str(directory))
+        identity = DirectoryFingerprint.read(str(directory))
     except OSError:  # The worker's node is of use without a stand-in.
         delete_recorded_settings(directory)
         return
