@@ -65,7 +65,8 @@ def _show(session: CommandContext, overview: dict[str, Any], lists: dict[str, An
     count = overview.get("trouble_count", len(trouble))
     calm = "all on time" if "tenants" in lists else "all on time in this tenant"
     facts = [f"{count:,} problem{'s' * (count != 1)}"] if trouble else []
-    if dead := overview["jobs"]["dead"]:
+    is_counted = all(each["code"] not in ("no-leader", "incomplete") for each in trouble)
+    if is_counted and (dead := overview["jobs"]["dead"]):
         facts.append(f"{dead:,} dead letter{'s' * (dead != 1)}")
     if overview.get("is_loading"):
         facts.append("still loading the backlog, so some due jobs count as scheduled")
@@ -75,11 +76,15 @@ def _show(session: CommandContext, overview: dict[str, Any], lists: dict[str, An
         output.table(("SEVERITY", "PROBLEM", "QUEUE", "SINCE", "~DETAIL"), rows)
     if (more := count - len(trouble[:_TROUBLE_LINES])) > 0:
         output.say(f"and {more:,} more")
-    output.say("", ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
-    oldest, p99 = seconds(overview["oldest_ready_age_s"]), seconds(overview["lateness"]["precise"]["p99_s"])
-    output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}", "")
+    if is_counted:
+        output.say("", ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
+        oldest, p99 = seconds(overview["oldest_ready_age_s"]), seconds(overview["lateness"]["precise"]["p99_s"])
+        output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}", "")
+    else:
+        output.say("", "the numbers of jobs are unknown, because some groups could not be counted", "")
     if "queues" in lists:
-        output.table(_COLUMNS, map(_cells, lists["queues"]))
+        if is_counted:
+            output.table(_COLUMNS, map(_cells, lists["queues"]))
         return
     busiest = [f"{each['name']} {share:.0%}" for each in lists["busiest"] if (share := each["activity"]["load_share"])]
     output.say(f"tenants: {overview['tenant_count']:,}; busiest in the last minute: {', '.join(busiest) or 'none'}")

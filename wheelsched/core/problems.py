@@ -118,7 +118,7 @@ _ROWS: Final = (
         "docs/reference/problems.md#wheelschednotready", alerts=("WheelschedNotReady",),
     ),
     ProblemKind(
-        "held", OVERVIEW, AT_ONCE, LEADERS,
+        "held", QUEUE | OVERVIEW, AT_ONCE, LEADERS,
         "The cluster was restored, or promoted with `--hold`, and awaits `wheelsched cluster release`.",
         "docs/operate/backups.md#restore-a-backup", severity="error", hidden_by_missing_node="nowhere",
     ),

@@ -126,6 +126,11 @@ def prefix_end(prefix: bytes) -> bytes:
 HOLD_KEY: Final = _GROUP.pack(META_GROUP) + b"h"
 
 
+def describe_group(group: int) -> str:
+    """Return a group's name for a message: "group 3", or "the meta group"."""
+    return "the meta group" if group == META_GROUP else f"group {group}"
+
+
 def queue_row_key(tenant: str, queue: str) -> bytes:
     """Return the key of a queue's settings in the meta group. Every known queue has such a row."""
     return b"%bq%b\0%b" % (_GROUP.pack(META_GROUP), tenant.encode(), queue.encode())

@@ -137,18 +137,19 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
 
 
-def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[DetectedProblem]:
+def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int, *, is_held: bool) -> list[DetectedProblem]:
     """Return a queue's current problems, of which there are at most five.
 
     One is reported if queued jobs are not starting for a reason that needs attention, one if job keys are blocked, one if workers cannot
-    decode jobs, one if payloads cannot be downloaded, and one if jobs have recently died.
+    decode jobs, one if payloads cannot be downloaded, and one if jobs have recently died. While the cluster `is_held`, no job can start,
+    so workers, limits and job keys are not blamed.
     """
     found = []
-    if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
+    if load.ready and (settings.paused or not is_held) and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause
         waiting = "1 job queued" if load.ready == 1 else f"{load.ready:,} jobs queued"
         found.append(DetectedProblem(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
-    if load.blocked_keys and not any(problem.code in ("paused", "no-worker") for problem in found):
+    if load.blocked_keys and not is_held and not any(problem.code in ("paused", "no-worker") for problem in found):
         found.append(_blocked_keys(load))
     if load.undecodable_snoozes:
         detail = "workers are snoozing jobs, because they lack the codec or the key"

@@ -164,7 +164,7 @@ class QueueService:
                 first.add(load)
         found, now_ms = [], at_ms or self._clock.wall_ms()
         async for load in paced([load for load in by_name.values() if load.may_have_problems], tenant):
-            found += trouble_of(load, self.settings(tenant, load.name), now_ms)
+            found += trouble_of(load, self.settings(tenant, load.name), now_ms, is_held=self._dispatcher.on_hold)
         return found
 
     async def loads_here(self, tenant: str) -> list[QueueBacklogReport]:

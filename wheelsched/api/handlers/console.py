@@ -16,7 +16,7 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.enums import ScopeName
+from wheelsched.core.schemas.enums import ScopeName, TroubleCode
 from wheelsched.core.schemas.tenants import Login, SessionInfo
 from wheelsched.model.tenants import DEFAULT, Scope, scope_name
 from wheelsched.node import Node
@@ -40,7 +40,17 @@ async def file(node: Node, request: Request) -> Response:
 
 
 async def get(node: Node, request: Request) -> Response:
-    return ok(_session(request.caller))
+    session = _session(request.caller)
+    session.trouble = _cluster_trouble(node) or UNSET
+    return ok(session)
+
+
+def _cluster_trouble(node: Node) -> list[TroubleCode]:
+    """Return what stops the jobs of every tenant, without asking other nodes. The overview is closed to a token for some queues."""
+    trouble: list[TroubleCode] = ["held"] if node.dispatcher.on_hold else []
+    if any(node.leaders.leader_of(group) is None for group in range(node.leaders.group_count)):
+        trouble.append("no-leader")
+    return trouble
 
 
 async def log_in(node: Node, request: Request) -> Response:

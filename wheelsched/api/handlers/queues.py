@@ -36,7 +36,7 @@ def queue_in_path(request: Request) -> str:
 
 
 def _render(node: Node, request: Request, view: QueueView) -> Queue:
-    queue = responses.queue(view, node.upgrade.format)
+    queue = responses.queue(view, node.upgrade.format, is_held=node.dispatcher.on_hold)
     if queue.settings.callback_rewrites and not _sees_rewrites(request):
         queue.settings.callback_rewrites = masked_rewrites(queue.settings.callback_rewrites)
     queue.warnings = list(ineffective_queue_settings(view.settings, has_auth=not node.access.is_open)) or UNSET

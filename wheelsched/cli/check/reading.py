@@ -203,6 +203,8 @@ class _ClusterReader:
             if "failing_target" in queue:
                 detail += f"; callbacks to {queue['failing_target']} are failing"
             for code in queue["trouble"]:
+                if code == "held" and not is_restricted:
+                    continue  # The overview has reported it once, for all queues.
                 if (key := self._queue_key(code, api.tenant, queue["name"])) not in self.found.problems:
                     self._note(key, detail)
             if queue.get("is_loading") or (count_jobs(queue, "QUEUED") and queue["oldest_ready_age_s"] is None):

@@ -18,6 +18,7 @@ from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettin
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.commands import decode_entry
+from wheelsched.model.keys import describe_group
 from wheelsched.raft import Entry, EntryKind, RaftRequestVerdict, decode_change
 from wheelsched.store.raftlog import Puts, RaftLog
 
@@ -90,7 +91,9 @@ class ApplyQueue:
 
         Callers that still wait for a proposal in the group get `OutcomeUnknown`.
         """
-        unknown = OutcomeUnknown(f"group {replica.group} was replaced by a snapshot during the write; retry with the same idempotency key")
+        unknown = OutcomeUnknown(
+            f"{describe_group(replica.group)} was replaced by a snapshot during the write; retry with the same idempotency key"
+        )
         overtaken = [item for item in self.entries if item.replica is replica]
         if overtaken:
             self.entries = deque(item for item in self.entries if item.replica is not replica)

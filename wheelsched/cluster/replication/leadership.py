@@ -25,7 +25,7 @@ from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettin
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.model.formats import OLDEST_SERVED
-from wheelsched.model.keys import META_GROUP
+from wheelsched.model.keys import META_GROUP, describe_group
 from wheelsched.raft import RaftRequestVerdict, TimeoutNow
 
 # Rounds must be late for this long (ten in a row) to count, so that a moment of overload moves no leadership.
@@ -214,7 +214,7 @@ class LeadershipTracker:
             return
         replica.lost_ticks += 1
         if replica.lost_ticks >= 2 * self._settings.raft.election_tick:
-            detail = f"the leader of group {replica.group} changed during the write; retry with the same idempotency key"
+            detail = f"the leader of {describe_group(replica.group)} changed during the write; retry with the same idempotency key"
             self._inboxes.fail_in_log(replica.take_all_waiting(), OutcomeUnknown(detail))
 
     # Reads.
@@ -262,7 +262,9 @@ class LeadershipTracker:
         if answer is RaftRequestVerdict.NOT_LEADER:
             raise replica.not_leader()
         if answer is RaftRequestVerdict.REFUSED:
-            raise InvalidRequest(f"node {to} cannot take over group {replica.group}: it is not a voter, or is already taking over")
+            raise InvalidRequest(
+                f"node {to} cannot take over {describe_group(replica.group)}: it is not a voter, or is already taking over"
+            )
         replica.transferring = to
         self.review(replica)  # an up-to-date target is told to campaign at once, which voids the lease
         self._touch(replica)

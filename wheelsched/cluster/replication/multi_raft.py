@@ -50,7 +50,7 @@ from wheelsched.model.commands import AnyCommand, Complete, Create, RaiseFormat,
 from wheelsched.model.effects import Effect
 from wheelsched.model.events import feed_time_now
 from wheelsched.model.formats import OLDEST_SERVED
-from wheelsched.model.keys import META, META_GROUP
+from wheelsched.model.keys import META, META_GROUP, describe_group
 from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
@@ -470,7 +470,9 @@ class MultiRaft:
             raise replica.not_leader()
         if replica.works_until_ms is not None and self._clock.mono_ms() >= replica.works_until_ms:
             self._leaderships.review(replica)
-            raise NotLeader(f"group {replica.group} is waiting for its standby copies (cluster.standby_lag_max_s); nothing was changed")
+            raise NotLeader(
+                f"{describe_group(replica.group)} is waiting for its standby copies (cluster.standby_lag_max_s); nothing was changed"
+            )
         if by_lease and not self._leaderships.leads(replica):
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             if not replica.leading:  # otherwise the command waits for the lease to be renewed
@@ -618,7 +620,7 @@ class MultiRaft:
             raft.configuration, changes, matches=known, last_index=raft.log.last_index, voters_min=self.settings.voters_min, force=force
         )
         if replica.change is not None or raft.propose_conf(changes) is not RaftRequestVerdict.ACCEPTED:
-            raise Unavailable(f"group {group} has another change or a transfer in progress; retry in a second", retry_after_s=1)
+            raise Unavailable(f"{describe_group(group)} has another change or a transfer in progress; retry in a second", retry_after_s=1)
         future: asyncio.Future[Configuration] = asyncio.get_running_loop().create_future()
         replica.change = PendingConfChange(raft.log.last_index, future)
         self._touch(replica)

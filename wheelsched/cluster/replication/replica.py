@@ -16,6 +16,7 @@ from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotI
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
 from wheelsched.model.commands import EntryPayload
+from wheelsched.model.keys import describe_group
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, InstallSnapshot, Raft, Ready
 
@@ -179,7 +180,7 @@ class Replica(AppliedGroupState):
     def not_leader(self) -> NotLeader:
         leader = self.leader
         where = f"node {leader} does" if leader and leader != self.raft.node_id else "no leader is known right now"
-        return NotLeader(f"this node does not lead group {self.group}, {where}; nothing was changed", leader=leader)
+        return NotLeader(f"this node does not lead {describe_group(self.group)}, {where}; nothing was changed", leader=leader)
 
     def current_snapshot(self, message: InstallSnapshot) -> InstallSnapshot:
         """Return the Raft core's request for a snapshot, updated to describe the state that has been applied by now."""
@@ -214,7 +215,7 @@ class Replica(AppliedGroupState):
     def fail_change(self) -> None:
         change, self.change = self.change, None
         if change is not None:
-            fail(change.future, OutcomeUnknown(f"group {self.group} changed its leader; check its membership before retrying"))
+            fail(change.future, OutcomeUnknown(f"{describe_group(self.group)} changed its leader; check its membership before retrying"))
 
     # Entries.
 

@@ -10,7 +10,7 @@ from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.declarations import setting
 from wheelsched.core.schemas.diagnostics import TenantActivity
-from wheelsched.core.schemas.enums import ScopeName
+from wheelsched.core.schemas.enums import ScopeName, TroubleCode
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
 
@@ -107,6 +107,13 @@ class SessionInfo(ResponseModel, kw_only=True):
     expires_at: Instant | None
     user: Annotated[str, Meta(description="The person that the `Wheelsched-User` header names.")] | UnsetType = UNSET
     lifetime_s: Annotated[int, Meta(description="How long the token was issued for. It is absent if unlimited.")] | UnsetType = UNSET
+    trouble: (
+        Annotated[
+            list[TroubleCode],
+            Meta(description="In a GET, what keeps any tenant's jobs from starting: `held` or `no-leader`. It is absent if nothing does."),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class AuditActor(ResponseModel, kw_only=True):

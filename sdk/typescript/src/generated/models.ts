@@ -2254,6 +2254,8 @@ export interface SessionInfo {
   user?: string;
   /** How long the token was issued for. It is absent if unlimited. */
   lifetimeS?: number;
+  /** In a GET, what keeps any tenant's jobs from starting: `held` or `no-leader`. It is absent if nothing does. */
+  trouble?: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
 }
 
 export interface SignalInfo {
