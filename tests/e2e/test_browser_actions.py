@@ -138,6 +138,10 @@ async def shop(node):
         flow = await jobs.create("orders", tasks={"charge": {"queue": "served"}, "ship": {"queue": "served", "after": ["charge"]}})
         dead = await jobs.create("served", payload={"order": 7})
         await finish(client, "served", "fatal_failure")
+        sleeper = await jobs.create("served")
+        (claimed,) = await client.claim("served")
+        await client._begin_wait(claimed.lease_token, "approval", 86_400)
+        await client.release(claimed.lease_token, delay_s=1)
         later = await jobs.create("served", delay_s=86_400)
         parent = await jobs.create("served", wait_for_children=True)
         await client.schedules.put("hourly", "served", cron="0 * * * *")
@@ -172,7 +176,7 @@ async def shop(node):
             app.task(queue)(handle)
         tasks.create_task(app.serve())
         producer = tasks.create_task(produce())
-        pages = [(f"jobs/{job.job_id}", "What happened") for job in (flow, dead, later, parent)]
+        pages = [(f"jobs/{job.job_id}", "What happened") for job in (flow, dead, later, parent, sleeper)]
         pages += [("queues", "unused"), ("queues/unused", "Weight of"), ("schedules", "halted"), ("schedules/hourly", "Next runs")]
         try:
             yield Scene([(address(path), text) for path, text in pages], state, {"queue": "served"})
