@@ -2,8 +2,7 @@
 
 import { type Codec, unseal } from "../envelopes.js";
 import { BACKOFF_S_MAX, WAIT_NAME_LENGTH_MAX } from "../generated/limits.js";
-import type { WaitInfo, WaitRequest } from "../generated/models.js";
-import type { Attempt } from "./attempt.js";
+import type { ReleaseRequest, WaitInfo, WaitRequest } from "../generated/models.js";
 import { Snooze, StoppedError } from "./outcomes.js";
 
 // The node replaces this with the end of the open wait.
@@ -11,12 +10,20 @@ const ANY_DELAY_S = 1;
 // A deployment may bring the codec or the key.
 const AWAIT_CODEC_S = 30;
 
+/** What a wait needs of its attempt. */
+interface WaitingAttempt {
+  isAskingForWait: boolean;
+  snoozeReason: ReleaseRequest["reason"];
+  admitWait(): void;
+  suspend(verdict: Error): StoppedError;
+}
+
 export class Waits {
   readonly #passed = new Set<string>();
   #ended: WaitInfo["ended"] = {};
 
   constructor(
-    private readonly attempt: Attempt,
+    private readonly attempt: WaitingAttempt,
     private readonly codec: Codec | undefined,
     private readonly begin: (request: WaitRequest) => Promise<WaitInfo>,
   ) {}
