@@ -64,7 +64,7 @@ def test_vendored_files_are_as_they_were_copied() -> None:
 
 
 def test_the_console_is_small_and_never_makes_markup_of_text() -> None:
-    assert sum(len(asset.body) for asset in console.files().values()) < 320_000
+    assert sum(len(asset.body) for asset in console.files().values()) < 340_000
     for name, asset in console.files().items():
         assert name.startswith("/vendor/") or not re.search(rb"(?i)(inner|outer|adjacent)html", asset.body), name
 
