@@ -147,7 +147,10 @@ class Store(Protocol):
         ...
 
     def start_writeback(self) -> None:
-        """Let the disk begin with what has been written, without waiting for it. This makes nothing durable."""
+        """Let the disk begin with what has been written, without waiting for it. This makes nothing durable.
+
+        `sync_here` must follow. Until then `write_behind` flushes no rows, which would make that fsync large.
+        """
         ...
 
     def sync_here(self) -> float:

@@ -106,10 +106,10 @@ class MemoryStore(WriteBufferedStore):
     def can_sync_quickly(self, more_bytes: int) -> bool:
         return self.is_quick and self._sync_pending is None
 
-    def start_writeback(self) -> None:
+    def _start_writeback(self) -> None:
         pass
 
-    def sync_here(self) -> float:
+    def _sync_here(self) -> float:
         self.check_open()
         if (error := self._sync_once()) is not None:
             raise error

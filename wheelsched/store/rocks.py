@@ -383,10 +383,10 @@ class RocksStore(WriteBufferedStore):
     def can_sync_quickly(self, more_bytes: int) -> bool:
         return not self._disk.is_very_short and self._syncer.is_quick(self._unsynced_bytes + more_bytes)
 
-    def start_writeback(self) -> None:
+    def _start_writeback(self) -> None:
         self._syncer.run_watched(self._writeback.start)
 
-    def sync_here(self) -> float:
+    def _sync_here(self) -> float:
         return self._syncer.sync_here()
 
     def sync_pending_ms(self) -> float:

@@ -59,6 +59,7 @@ class WriteBufferedStore(ABC):
     def __init__(self) -> None:
         self._waiting: dict[bytes, _GroupBuffer] = {}  # by group prefix, oldest first
         self._waiting_size = 0
+        self._deferred: set[bytes] | None = None  # from `start_writeback` to `sync_here`: the groups whose buffers have grown
 
     # ---- reads
 
@@ -130,7 +131,25 @@ class WriteBufferedStore(ABC):
         waiting.entry_count += 1
         waiting.size += grown
         self._waiting_size += grown
-        if waiting.size >= GROUP_ROWS_MAX or waiting.entry_count >= ENTRIES_MAX:
+        if self._deferred is None:
+            self._flush_if_full(prefix)
+        else:
+            self._deferred.add(prefix)
+
+    def start_writeback(self) -> None:
+        self._deferred = set()
+        self._start_writeback()
+
+    def sync_here(self) -> float:
+        deferred, self._deferred = self._deferred, None
+        took_ms = self._sync_here()
+        for prefix in sorted(deferred or ()):
+            self._flush_if_full(prefix)
+        return took_ms
+
+    def _flush_if_full(self, prefix: bytes) -> None:
+        waiting = self._waiting.get(prefix)
+        if waiting is not None and (waiting.size >= GROUP_ROWS_MAX or waiting.entry_count >= ENTRIES_MAX):
             self._flush((prefix,))
         while self._waiting_size > ROWS_MAX:
             self._flush((next(iter(self._waiting)),))
@@ -187,3 +206,9 @@ class WriteBufferedStore(ABC):
 
     @abstractmethod
     def _write(self, puts: Changes, ranges: Sequence[tuple[str, bytes, bytes]]) -> None: ...
+
+    @abstractmethod
+    def _start_writeback(self) -> None: ...
+
+    @abstractmethod
+    def _sync_here(self) -> float: ...

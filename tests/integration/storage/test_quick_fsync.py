@@ -15,7 +15,7 @@ from tests.sim import mutants
 from wheelsched.model.keys import STATE
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.store import group_commit
+from wheelsched.store import group_commit, write_buffer
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
 
@@ -86,6 +86,16 @@ async def test_an_entry_is_applied_between_its_writeback_and_its_fsync(tmp_path,
         node.store._writeback.start = syncs.on_sync = lambda: seen.append(node.replicas.group_state(0).applied_index - before)
         await call(node, "POST", "/v1/jobs", LATER)
         assert seen == [0, 1]
+
+
+async def test_the_rows_of_a_full_buffer_are_written_after_the_fsync(tmp_path, monkeypatch):
+    monkeypatch.setattr(group_commit, "QUICK_MS", 10**6)
+    async with node_on_disk(tmp_path) as (node, syncs):
+        monkeypatch.setattr(write_buffer, "ENTRIES_MAX", 1)
+        events = []
+        syncs.on_write, syncs.on_sync = lambda: events.append("write"), lambda: events.append("sync")
+        await call(node, "POST", "/v1/jobs", LATER)
+        assert events == ["write", "sync", "write"]
 
 
 def quick_node(faults=None, **options):
