@@ -12,7 +12,7 @@ import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
 import { Refusals } from "./refusals.js";
 import { withHarmlessStop } from "./rejections.js";
-import type { StepBlobs } from "./step-blobs.js";
+import type { StepBlobs } from "./step-results.js";
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown>

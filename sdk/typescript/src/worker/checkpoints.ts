@@ -3,8 +3,7 @@
 import { PAYLOAD_BYTES_DEFAULT, STEP_BLOBS_MAX, STEPS_INLINE_BYTES } from "../generated/limits.js";
 import { parse, stringify } from "../json.js";
 import { StoppedError } from "./outcomes.js";
-import { BLOB_LOSS, blobNumber, type StepBlobs } from "./step-blobs.js";
-import { encodeStepResult, type Loss, stepResult } from "./step-results.js";
+import { BLOB_LOSS, blobNumber, encodeStepResult, type Loss, type StepBlobs, stepResult } from "./step-results.js";
 
 type Steps = Record<string, unknown>;
 type Losses = Record<string, Loss>;

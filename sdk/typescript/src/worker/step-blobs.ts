@@ -4,7 +4,6 @@
  * The checkpoint then has `{"blob": NUMBER}` as the result, and `BLOB_LOSS` as its loss. The blob has the real `result` and `loss`.
  */
 
-import { isDeepStrictEqual } from "node:util";
 import { sealBytes, unseal } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { PayloadTooLargeError, StaleLeaseError } from "../generated/errors.js";
@@ -15,22 +14,7 @@ import { segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
 import { StoppedError } from "./outcomes.js";
 import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
-import type { Loss } from "./step-results.js";
-
-// No real loss has a path into a number. An SDK that knows no blobs throws when it follows this one, instead of returning the placeholder.
-export const BLOB_LOSS: Loss = { paths: [["blob", 0]] };
-
-export interface StepBlobs {
-  /** Returns whether the blob was stored. If not, the result belongs in the checkpoint. It `isOptional` if that has room for it. */
-  upload(blob: number, json: string, isOptional: boolean): Promise<boolean>;
-  download(blob: number): Promise<{ result: unknown; loss: Loss | null }>;
-}
-
-/** Returns the number of the blob that a step's entries in a checkpoint stand for, or `undefined` if they are its own result and loss. */
-export function blobNumber(result: unknown, loss: Loss | undefined): number | undefined {
-  const blob = (result as { blob?: unknown } | null | undefined)?.blob;
-  return typeof blob === "number" && isDeepStrictEqual(loss, BLOB_LOSS) ? blob : undefined;
-}
+import type { Loss, StepBlobs } from "./step-results.js";
 
 export function stepBlobsOf(transport: Transport, attempt: Attempt, leaseS: number): StepBlobs {
   const path = `/v1/attempts/${segment(attempt.token)}/steps`;

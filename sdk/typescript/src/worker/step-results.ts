@@ -3,7 +3,7 @@
  * the parts that JSON cannot keep are recorded with the step as its loss, as in the Python SDK, and using such a part throws in every attempt.
  */
 
-import { inspect, types } from "node:util";
+import { inspect, isDeepStrictEqual, types } from "node:util";
 import { hasHiddenContent, parse, stringify } from "../json.js";
 
 type Path = (string | number)[];
@@ -78,4 +78,19 @@ function standIn(what: string): object {
   const proxy = new Proxy(target, { get: (_, key) => (key === "then" ? undefined : fail()), has: fail, ownKeys: fail, set: fail });
   standIns.add(proxy);
   return proxy;
+}
+
+// No real loss has a path into a number. An SDK that knows no blobs throws when it follows this one, instead of returning the placeholder.
+export const BLOB_LOSS: Loss = { paths: [["blob", 0]] };
+
+export interface StepBlobs {
+  /** Returns whether the blob was stored. If not, the result belongs in the checkpoint. It `isOptional` if that has room for it. */
+  upload(blob: number, json: string, isOptional: boolean): Promise<boolean>;
+  download(blob: number): Promise<{ result: unknown; loss: Loss | null }>;
+}
+
+/** Returns the number of the blob that a step's entries in a checkpoint stand for, or `undefined` if they are its own result and loss. */
+export function blobNumber(result: unknown, loss: Loss | undefined): number | undefined {
+  const blob = (result as { blob?: unknown } | null | undefined)?.blob;
+  return typeof blob === "number" && isDeepStrictEqual(loss, BLOB_LOSS) ? blob : undefined;
 }
