@@ -438,7 +438,7 @@ async def test_run_now_says_that_it_cancels_the_active_run(page, tenant):
     await user.sees("If a run is active, it is cancelled", "1 run is active now.")
     await save_screenshots(page, "run-replaces")
     await user.press("Start a run")
-    await user.sees("Started a run of sync. Cancelled 1 earlier run.")
+    await user.sees("Created a run of sync, which waits because no worker is polling queue syncs. Cancelled 1 earlier run.")
     assert (await client.jobs.get(active.job_id)).status == "SKIPPED"
 
 

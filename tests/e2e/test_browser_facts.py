@@ -61,7 +61,7 @@ async def test_a_failing_host_is_named_and_does_not_look_healthy(node, page):
     user = await visit(page, node, "queues/hooks", "late", f"Callbacks to {DOWN} are failing")
     await expect(page.locator("main")).not_to_contain_text("Add more")
     await user.follow("View callback targets →")
-    await user.sees("gone.example.com:443 calls fail")
+    await expect(page.get_by_role("row", name="gone.example.com:443")).to_contain_text("calls fail")
     await expect(page.get_by_role("row", name="gone.example.com").locator("time")).to_have_count(1)
 
 

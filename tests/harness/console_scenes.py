@@ -163,3 +163,10 @@ async def answer_callbacks(node: TestNode, result: CircuitBreakerCallOutcome, er
     while jobs := await service.claim(jobs_max=1, wait_ms=0, worker="executor"):
         state = jobs[0].state
         await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end, error.partition(":")[0], error)])
+
+
+def callbacks_follow_virtual_clock(node: TestNode, monkeypatch: Any) -> None:
+    """Make the node age its callback targets by its virtual clock. They use real time, in which HTTP responses arrive."""
+    callbacks = node.node.dispatcher.callbacks
+    monkeypatch.setattr(callbacks, "now_ms", node.node.clock.mono_ms)
+    monkeypatch.setattr(callbacks.targets, "_now_ms", node.node.clock.mono_ms)

@@ -38,6 +38,9 @@ def list_(session: CommandContext, state: TargetStateName | None, failing: bool,
     """
     found = list(session.remote.listed(session.client.targets.list, key="targets", limit=limit, state=state, failing=failing))
     session.output.listing("targets", found, _COLUMNS, map(_cells, found), limit=limit)
+    if urls := [(url["url"], url["failures"], url["last_failed_at"]) for target in found for url in target.get("failing_urls", ())]:
+        session.output.say("")
+        session.output.table(("FAILING URL", ">FAILURES", "LAST FAILED"), urls)
 
 
 def _cells(target: dict[str, Any]) -> tuple[object, ...]:

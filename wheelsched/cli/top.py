@@ -78,6 +78,8 @@ def _show(session: CommandContext, overview: dict[str, Any], lists: dict[str, An
         output.say(f"and {more:,} more")
     if is_counted:
         output.say("", ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
+        if dead_queues := overview.get("dead_queues"):
+            output.say("most dead letters: " + ", ".join(f"{_place(each)} {each['jobs']:,}" for each in dead_queues))
         oldest, p99 = seconds(overview["oldest_ready_age_s"]), seconds(overview["lateness"]["precise"]["p99_s"])
         output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}", "")
     else:

@@ -27,4 +27,6 @@ def workers(session: CommandContext, limit: int | None) -> None:
 def _usage(worker: dict[str, Any]) -> str:
     if worker.get("is_stopped"):
         return "stopped"
+    if worker.get("is_polling") is False and not worker["running"]:
+        return "not polling"
     return f"{worker['running']} of {worker['slots']}" if worker.get("slots") else str(worker["running"])

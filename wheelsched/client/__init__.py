@@ -29,7 +29,17 @@ from wheelsched.client.cluster import PromotedGroup, Promotion
 from wheelsched.client.codec import Codec, CodecError
 from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.fan_out import FanOut
-from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
+from wheelsched.client.insight import (
+    BulkResult,
+    DeadLetterGroup,
+    DeadLetterSummary,
+    DeadQueue,
+    History,
+    JobMatches,
+    Overview,
+    Trouble,
+    Waiting,
+)
 from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy
 from wheelsched.client.jobs import JobFailed
 from wheelsched.client.lost_results import ResultUnavailable
@@ -46,6 +56,7 @@ from wheelsched.client.types import (
     Completed,
     DataInterval,
     Event,
+    FailingUrl,
     FlowTask,
     Forecast,
     Job,
@@ -97,7 +108,9 @@ __all__ = [
     "DataInterval",
     "DeadLetterGroup",
     "DeadLetterSummary",
+    "DeadQueue",
     "Event",
+    "FailingUrl",
     "FanOut",
     "FeedEvent",
     "FlowTask",

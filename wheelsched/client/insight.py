@@ -40,6 +40,14 @@ class History(Struct, frozen=True, kw_only=True):
     dead: tuple[int | None, ...]
 
 
+class DeadQueue(Struct, frozen=True, kw_only=True):
+    """A queue and the number of its dead letters. `tenant` is None unless the overview covers all tenants."""
+
+    queue: str
+    jobs: int
+    tenant: str | None = None
+
+
 class Overview(Struct, frozen=True, kw_only=True):
     """A summary of all queues.
 
@@ -52,6 +60,7 @@ class Overview(Struct, frozen=True, kw_only=True):
         tenant_count: With `all_tenants`, the number of tenants.
         trouble_count: With `all_tenants`, the number of problems, of which `trouble` has up to 50.
         is_loading: Whether a node is still loading due jobs. Until then, `jobs` counts some of them as `scheduled`.
+        dead_queues: Up to five queues with the most dead letters.
     """
 
     now: datetime
@@ -65,6 +74,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     tenant_count: int | None = None
     trouble_count: int | None = None
     is_loading: bool = False
+    dead_queues: tuple[DeadQueue, ...] = ()
 
 
 class JobMatches(Struct, frozen=True, kw_only=True):

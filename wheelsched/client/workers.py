@@ -20,6 +20,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
         last_seen_at: The time of its last claim or heartbeat.
         slots: The most jobs that it runs at once, or None if its recent claims did not say.
         is_stopped: Whether it has reported that it stopped, and has not claimed since.
+        is_polling: Whether it is waiting for jobs, or has just claimed. None if the node is too old to say.
     """
 
     worker: str
@@ -28,6 +29,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_seen_at: datetime
     slots: int | None = None
     is_stopped: bool = False
+    is_polling: bool | None = None
 
 
 class _WorkerPage(msgspec.Struct):

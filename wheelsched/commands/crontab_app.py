@@ -94,7 +94,7 @@ async def _run(launcher: Launcher, job: Job, entry: CrontabEntry, *, outlives_le
 
 def _refusal(job: Job, refusals: Refusals) -> Exception:
     """Return the exception that hands the job back for a worker that has its line, or that fails it if it has waited for long enough."""
-    snooze, is_first = refusals.note(job._claimed, HAND_BACK_S)
+    snooze, is_first = refusals.note(job._claimed, HAND_BACK_S, "unknown-schedule")
     if is_first:
         log.warning("crontab_entry_unknown", schedule=job.schedule)
     message = f"no worker has run the schedule {job.schedule}; check that its line is in the crontab, and that --shadow is not set"

@@ -23,6 +23,8 @@ LIMIT_GRACE_MS: Final = 2_000
 SNOOZE_ERRORS: Final[dict[ReleaseReason, bytes]] = {
     "undecodable": b'{"type":"undecodable","message":"the worker lacks the codec or the key of this job"}',
     "payload-unavailable": b'{"type":"payload-unavailable","message":"the payload of this job cannot be downloaded for now"}',
+    "unknown-task": b'{"type":"unknown-task","message":"the worker has no handler for this job"}',
+    "unknown-schedule": b'{"type":"unknown-schedule","message":"the worker does not declare the schedule of this job"}',
 }
 
 

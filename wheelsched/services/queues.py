@@ -144,7 +144,7 @@ class QueueService:
     # Trouble.
 
     def note_snooze(self, tenant: str, name: str, reason: ReleaseReason) -> None:
-        """Record that a worker has snoozed a job of this queue because it could not read it."""
+        """Record that a worker has snoozed a job of this queue because it could not run it."""
         if (queue := self._dispatcher.queues.get(tenant, name)) is not None:
             queue.activity.note_snooze(reason, self._clock.wall_ms())
 

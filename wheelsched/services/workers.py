@@ -5,7 +5,7 @@ Each node knows the claims that it received and the leases of the groups that it
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
@@ -21,6 +21,8 @@ from wheelsched.scheduler.running.leases import LeaseTracker
 SEEN_WITHIN_MS: Final = 600_000
 # Pairs of worker and queue that one node remembers for one tenant. Beyond that it forgets those that were seen longest ago.
 PAIRS_MAX = 20_000
+# A worker that has claimed this recently is taken to be between two claims.
+_BETWEEN_CLAIMS_MS: Final = 5_000
 # A node that is down must not hold up a worker's exit.
 _STOP_TIMEOUT_MS: Final = 250
 
@@ -34,6 +36,7 @@ class SeenWorker(msgspec.Struct, array_like=True):
     last_seen_at_ms: int = 0
     slots: tuple[int, int] = (0, 0)  # (the time of its latest claim, the capacity that it gave there or 0)
     is_stopped: bool = False
+    is_polling: bool = True  # A node before 0.11.0 does not say.
 
 
 LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
@@ -49,8 +52,10 @@ class WorkerRegistry:
         self._leases = leases
         self._leaders = leaders
         self._clock = clock
-        # By tenant: (worker, queue) -> (the time of the last claim, the worker's slots, whether it has stopped since), oldest first.
-        self._claims: dict[str, OrderedDict[tuple[str, str], tuple[int, int, bool]]] = {}
+        # By tenant: (worker, queue) -> (the time of the last claim, the worker's slots, whether it has stopped since, the time until which
+        # that claim is known to have waited), oldest first.
+        self._claims: dict[str, OrderedDict[tuple[str, str], tuple[int, int, bool, int]]] = {}
+        self._polls: Counter[tuple[str, str]] = Counter()  # the claims that are waiting for jobs, by tenant and worker
         leaders.serve(LIST_WORKERS, self._page_here)
         leaders.serve(STOP_WORKER, self._stop_here)
 
@@ -61,11 +66,25 @@ class WorkerRegistry:
             claims = self._claims[tenant] = OrderedDict()
         count = len(claims)
         for queue in queues:
-            claims[worker, queue] = now_ms, slots, False
+            claims[worker, queue] = now_ms, slots, False, now_ms
             claims.move_to_end((worker, queue))
         if len(claims) > count:
             while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values()))[0] > SEEN_WITHIN_MS:
                 claims.popitem(last=False)
+
+    def begin_poll(self, tenant: str, worker: str) -> None:
+        """Record that a claim waits for jobs, until `end_poll`."""
+        self._polls[tenant, worker] += 1
+
+    def end_poll(self, tenant: str, worker: str, queues: Sequence[str]) -> None:
+        """Record that a claim no longer waits. The worker is expected to claim from `queues` again at once."""
+        self._polls[tenant, worker] -= 1
+        if not self._polls[tenant, worker]:
+            del self._polls[tenant, worker]
+        if claims := self._claims.get(tenant):
+            for queue in queues:
+                if claim := claims.get((worker, queue)):
+                    claims[worker, queue] = *claim[:3], self._clock.wall_ms()
 
     async def note_stop(self, tenant: str, queues: tuple[str, ...] | None, worker: str) -> None:
         """Record that a worker has stopped claiming from the queues that match the patterns `queues`, or from all if that is None.
@@ -77,8 +96,8 @@ class WorkerRegistry:
     def _stop_here(self, tenant: str, queues: tuple[str, ...] | None, worker: str) -> None:
         claims = self._claims.get(tenant, OrderedDict())
         for pair in [pair for pair in claims if pair[0] == worker and covers(queues, pair[1])]:
-            at_ms, slots, _ = claims[pair]
-            claims[pair] = at_ms, slots, True
+            at_ms, slots, _, polled_at_ms = claims[pair]
+            claims[pair] = at_ms, slots, True, polled_at_ms
 
     def forget_tenant(self, tenant: str) -> None:
         self._claims.pop(tenant, None)
@@ -99,15 +118,17 @@ class WorkerRegistry:
     async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: str, limit: int) -> list[SeenWorker]:
         workers: dict[str, SeenWorker] = {}
         now_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
-        async for (name, queue), (at_ms, slots, is_stopped) in paced([*self._claims.get(tenant, OrderedDict()).items()], tenant):
+        claims, polls = [*self._claims.get(tenant, OrderedDict()).items()], set(self._polls)
+        async for (name, queue), (at_ms, slots, is_stopped, polled_at_ms) in paced(claims, tenant):
             if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
-                _add(workers, SeenWorker(name, {queue}, 0, at_ms, (at_ms, slots), is_stopped))
+                is_polling = (tenant, name) in polls or now_ms - polled_at_ms < _BETWEEN_CLAIMS_MS
+                _add(workers, SeenWorker(name, {queue}, 0, at_ms, (at_ms, slots), is_stopped, is_polling))
         # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
         async for lease in paced(self._leases.all(), tenant):
             job = lease.state
             if job.tenant == tenant and job.worker_name > after and not job.callback and covers(queues, job.queue):
                 at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
-                _add(workers, SeenWorker(job.worker_name, {job.queue}, 1, min(max(at_ms, job.started_at_ms), now_ms)))
+                _add(workers, SeenWorker(job.worker_name, {job.queue}, 1, min(max(at_ms, job.started_at_ms), now_ms), is_polling=False))
         return [workers[name] for name in sorted(workers)[:limit]]
 
 
@@ -118,3 +139,4 @@ def _add(workers: dict[str, SeenWorker], part: SeenWorker) -> None:
         worker.slots = max(worker.slots, part.slots)
         worker.last_seen_at_ms = max(worker.last_seen_at_ms, part.last_seen_at_ms)
         worker.is_stopped &= part.is_stopped
+        worker.is_polling |= part.is_polling

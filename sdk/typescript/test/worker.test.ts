@@ -650,6 +650,14 @@ test("a job that cannot be decoded says why it was snoozed", async (t) => {
   assert.ok(requests.some(({ text }) => text.includes("lacks the codec or the key")));
 });
 
+test("a job without a handler says why it was snoozed, unless the node rejects that reason", async (t) => {
+  const intercept = ({ body }: Received) => (body?.reason ? problem(400, "invalid-request") : undefined);
+  const { requests } = await work(t, [{ labels: { task: "refnud" } }], byName({ refund: () => {} }), { intercept });
+  const releases = () => requests.filter(({ path }) => path.endsWith(":release")).map(({ body }) => body);
+  await until(() => releases().length === 2);
+  assert.deepEqual(releases(), [{ delay_s: 1, reason: "unknown-task" }, { delay_s: 1 }]);
+});
+
 test("a job whose blob cannot be downloaded for now is snoozed, and one whose blob is gone fails", async (t) => {
   const replies = { down: problem(503, "unavailable"), silent: "hang", gone: problem(404, "not-found") } as const;
   const jobs = [{ payload_ref: "down" }, { payload_ref: "silent", timeout_s: 2 }, { payload_ref: "gone" }];

@@ -248,7 +248,7 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
                 await socket.end(job, "retryable_failure", endpoint="busy", error={"type": "http-status", "message": "answered 429"})
         (target,) = (await api.call("GET", "/v1/targets")).json["targets"]
         assert target.pop("next_probe_at") is not None
-        assert target.pop("last_error_at") is not None
+        failed_at = target.pop("last_error_at")
         assert target == {
             "target": "https://api.example.com:443",
             "state": "open",
@@ -256,6 +256,7 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
             "waiting": 2,
             "failures": 10,
             "last_error": "answered 429",
+            "failing_urls": [{"url": "https://api.example.com/paid?x=%2F", "failures": 10, "last_failed_at": failed_at}],
         }
         assert (await api.call("GET", "/v1/targets?state=closed")).json == {"targets": [], "next_cursor": None}
         assert (await api.call("GET", "/v1/targets?state=shut")).status == 400

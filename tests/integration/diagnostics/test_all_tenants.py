@@ -116,7 +116,7 @@ async def test_top_counts_old_dead_letters(call):
         await api.node.direct.advance(s=86_400)
         for options in ((), ("--all-tenants",)):
             _, out, _ = await asyncio.to_thread(call, "top", *options, "--url", f"http://127.0.0.1:{api.server.port}")
-            assert "Z  1 dead letter\n" in out
+            assert "Z  1 dead letter\n" in out and re.search(r"^most dead letters: \S+ 1$", out, re.MULTILINE)
 
 
 async def test_the_commands_cover_all_tenants_and_find_a_job_by_its_id(call):

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from wheelsched.api.codec import cursors
+from wheelsched.api.codec import cursors, redaction
 from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
@@ -15,6 +15,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import ms_of
 from wheelsched.core.schemas.callbacks import (
+    FailingUrl,
     SigningRotated,
     SigningRotation,
     SigningSecret,
@@ -27,6 +28,7 @@ from wheelsched.core.schemas.callbacks import (
 )
 from wheelsched.core.schemas.enums import TargetStateName
 from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.target_secrets import masked_target_url
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
@@ -54,10 +56,15 @@ async def list_targets(node: Node, request: Request) -> Response:
         found = [view for view in found if view.is_failing]
     page = found[:limit]
     next_cursor = codec.cursor(page[-1].target.encode()) if len(found) > limit else None
-    return ok(TargetPage(targets=[_target(view) for view in page], next_cursor=next_cursor))
+    return ok(TargetPage(targets=[_target(request, view) for view in page], next_cursor=next_cursor))
 
 
-def _target(view: CallbackTargetHealth) -> TargetInfo:
+def _target(request: Request, view: CallbackTargetHealth) -> TargetInfo:
+    sees_urls = redaction.sees_all(request) and redaction.may_read(request)
+    failing_urls = [
+        FailingUrl(url=url if sees_urls else masked_target_url(url), failures=failures, last_failed_at=format_instant(at_ms))
+        for url, failures, at_ms in view.failing_urls
+    ]
     return TargetInfo(
         target=view.target,
         state=STATE_NAMES[view.state],
@@ -68,6 +75,7 @@ def _target(view: CallbackTargetHealth) -> TargetInfo:
         last_error_at=format_instant(view.last_error_at_ms) if view.last_error_at_ms >= 0 else UNSET,
         next_probe_at=format_instant(view.next_probe_at_ms) if view.next_probe_at_ms >= 0 else None,
         unreachable_from=list(view.unreachable_from) or UNSET,
+        failing_urls=failing_urls or UNSET,
     )
 
 
@@ -81,7 +89,7 @@ async def reset(node: Node, request: Request) -> Response:
     if view is None:
         raise NotFound(f"target {target} not found; it has no recent callbacks and no waiting jobs")
     await node.audit.note(request.author, request.tenant, target)
-    return ok(_target(view))
+    return ok(_target(request, view))
 
 
 async def signing_secrets(node: Node, request: Request) -> Response:

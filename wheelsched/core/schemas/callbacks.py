@@ -290,6 +290,14 @@ class SigningRotation(RequestModel, kw_only=True):
     ) = UNSET
 
 
+class FailingUrl(ResponseModel, kw_only=True):
+    """A URL whose latest call has failed. Its query and the long segments of its path are hidden without the `operate` scope."""
+
+    url: str
+    failures: int
+    last_failed_at: Instant
+
+
 class TargetInfo(ResponseModel, kw_only=True):
     """The health of a callback target, combined across all nodes. `failures` counts consecutive failures, even those that leave the breaker
     closed, such as a 404. `waiting` counts the due jobs that are waiting for this target. `unreachable_from` names the nodes that cannot
@@ -305,6 +313,7 @@ class TargetInfo(ResponseModel, kw_only=True):
     last_error_at: Instant | UnsetType = UNSET
     next_probe_at: Instant | None
     unreachable_from: list[str] | UnsetType = UNSET
+    failing_urls: Annotated[list[FailingUrl], Meta(description="Up to ten, those with the most failures first.")] | UnsetType = UNSET
 
 
 class TargetPage(ResponseModel, kw_only=True):

@@ -43,6 +43,9 @@ class WorkerInfo(ResponseModel, kw_only=True):
         Instant, Meta(description="When its last claim or heartbeat arrived. A failover or restart counts as a heartbeat.")
     ]
     is_stopped: Annotated[bool, Meta(description="True if it has said that it stopped, and has not claimed since.")] | UnsetType = UNSET
+    is_polling: (
+        Annotated[bool, Meta(description="Whether a claim of it is waiting for jobs, or it has claimed in the last 5 seconds.")] | UnsetType
+    ) = UNSET
 
 
 class WorkerStop(RequestModel, kw_only=True):
@@ -128,6 +131,14 @@ class HistoryInfo(ResponseModel):
     dead: list[int | None]
 
 
+class DeadQueue(ResponseModel, kw_only=True):
+    """A queue and the number of its dead letters. It has `tenant` with `all_tenants`."""
+
+    tenant: str | UnsetType = UNSET
+    queue: str
+    jobs: int
+
+
 class Overview(ResponseModel, kw_only=True):
     now: Instant
     oldest_ready_age_s: float | None
@@ -135,6 +146,7 @@ class Overview(ResponseModel, kw_only=True):
     jobs: JobSums
     finished: Annotated[FinishedSums, Meta(description="The finished jobs that are still kept, other than dead ones.")]
     trouble: Annotated[list[TroubleInfo], Meta(description="Up to 50 problems, errors first and then oldest first.")]
+    dead_queues: Annotated[list[DeadQueue], Meta(description="Up to five queues with the most dead letters.")] | UnsetType = UNSET
     history: HistoryInfo
     counted_since: _CountedSince
     tenant_count: Annotated[int, Meta(description="With `all_tenants`, the number of tenants.")] | UnsetType = UNSET

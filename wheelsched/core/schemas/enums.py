@@ -25,7 +25,7 @@ MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 TargetStateName = Literal["closed", "probing", "open", "failing"]
 
 OnConflictName = Literal["allow", "keep", "replace", "replace_payload"]
-ReleaseReason = Literal["undecodable", "payload-unavailable"]
+ReleaseReason = Literal["undecodable", "payload-unavailable", "unknown-task", "unknown-schedule"]
 
 MissedPolicy = Literal["run_latest", "run_all", "skip"]
 OverlapPolicy = Literal["allow", "forbid", "replace", "buffer_one"]

@@ -40,6 +40,7 @@ from wheelsched.scheduler.callbacks.circuit_breaker import (
     BreakerState,
     CircuitBreakerCallOutcome,
 )
+from wheelsched.scheduler.callbacks.failing_urls import FailingUrls
 from wheelsched.scheduler.callbacks.parked_callbacks import ParkedCallbacks
 from wheelsched.scheduler.callbacks.target_state import (
     BYPASSED,
@@ -110,6 +111,7 @@ class CallbackTargetLimiter:
         self._paced: Counter[str] = Counter()  # paced calls since `next_step`, by tenant
         self._answered: Counter[str] = Counter()  # targets that began to answer since `sweep`, by tenant
         self.in_flight = 0
+        self.failing_urls = FailingUrls()
         self._parked = ParkedCallbacks(now_ms)
         # These need no decision from the limiter. They are bound instead of wrapped, which saves a call in each claim.
         self.has_parked = self._parked.has_parked
@@ -336,9 +338,13 @@ class CallbackTargetLimiter:
         now_ms = target.called_at_ms = self._now_ms()
         if error:
             host.last_error, host.last_error_at_ms = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX], now_ms
-            target.error_count += error_type not in ("blob-unavailable", "internal", "aborted")  # These say nothing about the target.
+            # These errors say nothing about the target, and an unknown target's tenant was deleted.
+            if error_type not in ("blob-unavailable", "internal", "aborted") and target in self._known:
+                target.error_count += 1
+                self.failing_urls.note_failure(target.tenant, host.name, call.url, host.last_error, now_ms)
         elif endpoint is CircuitBreakerCallOutcome.SUCCESS:
             target.error_count = 0
+            self.failing_urls.forget(target.tenant, host.name, call.url)
         # A mistake in the file that replaces an expired secret must not kill the jobs that are waiting for it.
         if error_type == "token" or (error_type == "secret-missing" and call.gate is not None):
             return self._end_without_token(call, now_ms)
@@ -417,6 +423,9 @@ class CallbackTargetLimiter:
     def reset(self, tenant: str, name: str) -> CallbackHostState | None:
         """Close the breakers of a host and its routes. Return None if there is no such host."""
         host = self._hosts.get((tenant, name))
+        if name in self.failing_urls.of_tenant(tenant):
+            self.failing_urls.forget_host(tenant, name)
+            host = host or CallbackHostState(name)
         if host is not None:
             host.breaker.reset()
             host.failed.clear()
@@ -430,6 +439,7 @@ class CallbackTargetLimiter:
 
     def forget_tenant(self, tenant: str) -> None:
         """Drop a deleted tenant's targets, so that a later tenant with the same name cannot see which hosts it called."""
+        self.failing_urls.forget_tenant(tenant)
         for target in [target for target in self._known if target.tenant == tenant]:
             self._forget(target)
             self._parked.forget_target(target)
@@ -575,6 +585,7 @@ class CallbackTargetLimiter:
             if target not in self._behind.get(target.line, ()):  # `unpark` already visits the targets that are in line
                 self._touched[target] = None
         self._forget_unused()
+        self.failing_urls.forget_old(self._now_ms())
 
     def _forget_unused(self) -> None:
         now_ms, surplus = self._now_ms(), len(self._known) - KNOWN_MAX

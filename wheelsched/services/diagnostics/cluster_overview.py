@@ -21,7 +21,7 @@ from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.tenants import SYSTEM, TenantRow
 from wheelsched.runtime.pacer import paced, paced_sorted
 from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, STEP_MS
-from wheelsched.services.diagnostics.overview import CONDITION, TROUBLE_MAX, OverviewService, TenantOverview, sum_series
+from wheelsched.services.diagnostics.overview import CONDITION, DEAD_QUEUES_MAX, TROUBLE_MAX, OverviewService, TenantOverview, sum_series
 from wheelsched.services.diagnostics.shared_result import SharedResult
 from wheelsched.services.diagnostics.tenant_reports import NodeReport, TenantReport, TenantReporter, decode_report
 from wheelsched.services.queue_problems import NEVER, DetectedProblem
@@ -121,7 +121,16 @@ class ClusterOverviewService:
         worst_first = await paced_sorted(tenants, TenantDiagnosis.rank)
         return ClusterOverview(
             TenantOverview(
-                now_ms, oldest_ms, list(total.jobs), list(total.finished), list(total.lateness), [], from_ms, history, total.is_loading
+                now_ms,
+                oldest_ms,
+                list(total.jobs),
+                list(total.finished),
+                list(total.lateness),
+                [],
+                from_ms,
+                history,
+                total.is_loading,
+                await _select_dead_queues(tenants),
             ),
             await _select_problems(of_cluster, worst_first),
             len(of_cluster) + sum(len(tenant.trouble) for tenant in tenants),
@@ -156,6 +165,7 @@ class ClusterOverviewService:
             report.add_counts(part)
             report.at_ms = min(report.at_ms, part.at_ms)
             report.failing_hosts += part.failing_hosts
+            report.dead_queues += part.dead_queues
             report.rejected_by = report.rejected_by or part.rejected_by
         report.loads = ()
         for code, count, detail in _tenant_problems(row, report):
@@ -195,6 +205,16 @@ async def _select_problems(of_cluster: list[DetectedProblem], worst_first: list[
     turns = [(turn, name, found) for problems in by_code.values() for turn, (name, found) in enumerate(problems[:TROUBLE_MAX])]
     turns.sort(key=lambda item: (item[0], bool(item[1]), item[2].rank()))
     return [(name, found) for _, name, found in turns[:TROUBLE_MAX]]
+
+
+async def _select_dead_queues(tenants: list[TenantDiagnosis]) -> list[tuple[str, str, int]]:
+    """Return (tenant, queue, dead jobs) for the queues that have the most dead jobs."""
+    largest = Counter[tuple[str, str]]()
+    async for tenant in paced([tenant for tenant in tenants if tenant.report.dead_queues]):
+        for queue, jobs in tenant.report.dead_queues:
+            largest[tenant.name, queue] += jobs
+        largest = Counter(dict(largest.most_common(DEAD_QUEUES_MAX)))
+    return [(tenant, queue, jobs) for (tenant, queue), jobs in largest.most_common()]
 
 
 def _sum_histories(reports: list[NodeReport]) -> tuple[int, list[list[int | None]]]:

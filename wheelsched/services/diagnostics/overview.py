@@ -6,6 +6,7 @@ It uses whichever nodes respond within a second, because it is needed most when 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from operator import add
@@ -32,6 +33,7 @@ from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.store import Store
 
 TROUBLE_MAX: Final = 50
+DEAD_QUEUES_MAX: Final = 5
 DISPATCH_LATE_MS: Final = 1_000
 HELD: Final = (
     "the restored cluster is held, so no jobs start; check the data, then run `wheelsched cluster release` (POST /v1/hold:release)"
@@ -49,6 +51,7 @@ class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     history: list[list[int]]
     loads: list[QueueBacklogReport]
     finished: tuple[int, int, int] = (0, 0, 0)  # succeeded, cancelled and skipped jobs
+    dead_by_queue: dict[str, int] = {}
 
 
 class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
@@ -76,6 +79,7 @@ class TenantOverview:
     `history` has one time series for each name in `queue_stats.SERIES`, with a value every 10 seconds. A value is None if no node was
     running yet.
     `is_loading` means that some due jobs may still be counted as scheduled.
+    `dead_queues` has (tenant, queue, dead jobs) for the queues that have the most. The tenant is empty unless this covers all tenants.
     """
 
     now_ms: int
@@ -87,6 +91,7 @@ class TenantOverview:
     history_from_ms: int
     history: list[list[int | None]]
     is_loading: bool
+    dead_queues: list[tuple[str, str, int]]
 
 
 class OverviewService:
@@ -133,6 +138,7 @@ class OverviewService:
         responses, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self.cluster_trouble())
         parts = list(responses.values())
         trouble += await self._queues.find_trouble(tenant, [part.loads for part in parts])
+        dead = sum((Counter(part.dead_by_queue) for part in parts), Counter[str]())
         return TenantOverview(
             self._clock.wall_ms(),
             min((load.due_at_ms for part in parts for load in part.loads), default=NEVER),
@@ -143,6 +149,7 @@ class OverviewService:
             (step - STEP_COUNT + 1) * STEP_MS,
             [sum_series(series) for series in zip(*(part.history for part in parts), strict=True)],
             any(load.is_loading for part in parts for load in part.loads),
+            [("", queue, jobs) for queue, jobs in dead.most_common(DEAD_QUEUES_MAX)],
         )
 
     async def queue_history(self, tenant: str, queue: str) -> tuple[int, list[list[int | None]]] | None:
@@ -170,7 +177,9 @@ class OverviewService:
         hour = self._dispatcher.queues.hours.get(tenant) or TenantActivityHistory()
         history = self._since_start(hour.read(now_ms // STEP_MS), step)
         lateness = [lane.quantiles(now_ms) for lane in hour.lateness]
-        return _NodeOverview(jobs, lateness, history, await self._queues.loads_here(tenant), await self._count_finished(tenant))
+        queues = list(self._dispatcher.queues.of_tenant(tenant))
+        dead = {queue.name: count async for queue in paced(queues, tenant) if (count := queue.sums()[-1])}
+        return _NodeOverview(jobs, lateness, history, await self._queues.loads_here(tenant), await self._count_finished(tenant), dead)
 
     async def _count_finished(self, tenant: str) -> tuple[int, int, int]:
         """Return a tenant's numbers of succeeded, cancelled and skipped jobs."""

@@ -45,6 +45,7 @@ class TenantReport(msgspec.Struct, array_like=True, gc=False):
     loads: tuple[QueueBacklogReport, ...] = ()
     at_ms: int = 0  # when the figures were read
     is_loading: bool = False
+    dead_queues: tuple[tuple[str, int], ...] = ()  # each with the number of its dead jobs, once for each node that has some
 
     def add_counts(self, part: TenantReport) -> None:
         """Merge in the numbers of another report. The lateness quantiles become the worse of the two."""
@@ -142,16 +143,19 @@ class TenantReporter:
         return NodeReport(tenants, step, [values[-known:] for values in history.read(step)])
 
     async def _sum_queues(self, tenant: str, now_ms: int) -> TenantReport:
-        report, cells, loads = TenantReport(at_ms=now_ms), [0] * CELL_COUNT, []
+        report, cells, loads, dead_queues = TenantReport(at_ms=now_ms), [0] * CELL_COUNT, [], []
         async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant))):
-            report.jobs = tuple(map(add, report.jobs, queue.sums()))
+            sums = queue.sums()
+            report.jobs = tuple(map(add, report.jobs, sums))
+            if dead := sums[-1]:
+                dead_queues.append((queue.name, dead))
             cells = list(map(add, cells, queue.cells))
             report.is_loading |= self._dispatcher.is_loading(queue)
             if _has_activity(queue):
                 report.started += queue.activity.starts.read(now_ms)[0]
                 loads.append(await self._queues.load_here(queue, now_ms))
         report.finished = tuple([sum(cells[3 * at : 3 * at + 3]) for at in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED)])
-        report.loads = tuple(loads)
+        report.loads, report.dead_queues = tuple(loads), tuple(dead_queues)
         return report
 
     async def _failing_hosts(self) -> dict[str, list[tuple[str, int]]]:

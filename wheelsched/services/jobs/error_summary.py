@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from http import HTTPStatus
 from typing import Final
 
 from wheelsched.core.celery_jobs import retry_reason
@@ -12,10 +13,14 @@ _SUMMARY_LENGTH_MAX: Final = 200
 _HEXADECIMAL: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}", re.IGNORECASE)
 _NUMBER: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 # An HTTP status, an exit status or a signal, in the words of callbacks, commands and the common HTTP clients.
-_CODE: Final = re.compile(
-    r"(\b(?:(?:server|proxy) returned|HTTP(?: Error)?|status(?:[ _]code)?|(?:exit|error) code|signal)[\":= ]{1,3}[0-9]{1,3}\b)",
-    re.IGNORECASE,
+_NAMED_CODE: Final = r"(?:(?:server|proxy) returned|HTTP(?: Error)?|status(?:[ _]code)?|(?:exit|error) code|signal)[\":= ]{1,3}[0-9]{1,3}"
+# An HTTP error in a program's own words, such as "answered 401" or "503 Service Unavailable". In "returned 404 rows" it is a count.
+_RESPONSE_CODE: Final = (
+    r"(?:answered|responded|replied)(?: with)?(?: an?)? [45][0-9]{2}|returned [45][0-9]{2}(?! (?-i:[a-z])+s\b|[.,][0-9])"
 )
+_PHRASES: Final = "|".join(re.escape(status.phrase) for status in HTTPStatus if status >= HTTPStatus.BAD_REQUEST)
+_CODE_WITH_PHRASE: Final = rf"[45][0-9]{{2}} (?-i:Client Error|Server Error|{_PHRASES})"
+_CODE: Final = re.compile(rf"(\b(?:{_NAMED_CODE}|{_RESPONSE_CODE}|{_CODE_WITH_PHRASE})\b)", re.IGNORECASE)
 _TYPE: Final = re.compile(r"[\w.#<>-]+:(?= )")
 
 

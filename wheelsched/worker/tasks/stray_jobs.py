@@ -12,6 +12,7 @@ import structlog
 
 from wheelsched.client import ClaimedJob
 from wheelsched.client.encoding import decode
+from wheelsched.core.schemas.enums import ReleaseReason
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.outcomes import Fatal, NotHandled, Snooze
@@ -95,7 +96,7 @@ class Refusals:
         self._first_at_s: OrderedDict[tuple[str, int], float] = OrderedDict()
         self._warned_at_s: float | None = None
 
-    def note(self, claimed: ClaimedJob, wait_s: float) -> tuple[Snooze | None, bool]:
+    def note(self, claimed: ClaimedJob, wait_s: float, reason: ReleaseReason = "unknown-task") -> tuple[Snooze | None, bool]:
         """Return what hands a job back, or None once it has waited for `wait_s`, and whether this is its first refusal."""
         # Only differences count, so the lease's end serves as the node's clock.
         key, now_s, times = (claimed.job_id, claimed.attempt_base), claimed.lease_expires_at.timestamp(), self._first_at_s
@@ -106,7 +107,9 @@ class Refusals:
             if len(times) < _REFUSALS_MAX:
                 times[key] = now_s
         waited_s = now_s - times.get(key, now_s)
-        return Snooze(max(1.0, waited_s / 10), count=False) if waited_s < wait_s else None, is_first
+        snooze = Snooze(max(1.0, waited_s / 10), count=False)
+        snooze._reason = reason
+        return snooze if waited_s < wait_s else None, is_first
 
     def _take_warning(self, claimed: ClaimedJob) -> bool:
         """Return whether a job has been handed back for suspiciously long. A backlog of those gets only one warning in each period."""
@@ -125,7 +128,9 @@ class Refusals:
             error = UndeclaredSchedule(f"the code no longer declares the schedule {job.schedule}; {remedy}")
         if type(job._signs.link) is LocalLink:  # Without a node, there is no other worker.
             raise error
-        snooze, is_first = self.note(job._claimed, HAND_BACK_S)
+        snooze, is_first = self.note(
+            job._claimed, HAND_BACK_S, "unknown-schedule" if isinstance(error, UndeclaredSchedule) else "unknown-task"
+        )
         if is_first:
             log.info("job_handed_back", job_id=job.job_id, queue=job.queue, why=str(error))
         elif self._take_warning(job._claimed):

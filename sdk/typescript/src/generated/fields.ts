@@ -9,6 +9,7 @@ export const VERBATIM_FIELDS: ReadonlySet<string> = new Set([
   "last_error",
   "payload",
   "progress",
+  "reason",
   "result",
   "state",
   "value",

@@ -766,6 +766,13 @@ export interface DeadLetterSummary {
   isExact: boolean;
 }
 
+/** A queue and the number of its dead letters. It has `tenant` with `allTenants`. */
+export interface DeadQueue {
+  tenant?: string;
+  queue: string;
+  jobs: number;
+}
+
 export interface DeadRedrive {
   jobIds?: ReadonlyArray<string> | undefined;
   all?: true | undefined;
@@ -862,6 +869,14 @@ export interface EventPage {
 
 export interface Events {
   events: Array<Event>;
+}
+
+/** A URL whose latest call has failed. Its query and the long segments of its path are hidden without the `operate` scope. */
+export interface FailingUrl {
+  url: string;
+  failures: number;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  lastFailedAt: string;
 }
 
 export interface FaultInfo {
@@ -1595,6 +1610,8 @@ export interface Overview {
   finished: FinishedSums;
   /** Up to 50 problems, errors first and then oldest first. */
   trouble: Array<TroubleInfo>;
+  /** Up to five queues with the most dead letters. */
+  deadQueues?: Array<DeadQueue>;
   history: HistoryInfo;
   /** The latest start of a node. Attempts before it may be missing from the figures. */
   countedSince: string;
@@ -1876,8 +1893,11 @@ export interface ReleaseRequest {
    * the tenant is at `maxStoredBytes`.
    */
   log?: ReadonlyArray<LogLine> | undefined;
-  /** With `delayS`: why the worker cannot read the job. It lacks the codec or key, or cannot download the blob for now. */
-  reason?: "payload-unavailable" | "undecodable" | undefined;
+  /**
+   * With `delayS`: why the worker cannot run the job. It lacks the codec or key, cannot download the blob for now, has no handler for
+   * the task, or does not declare the schedule.
+   */
+  reason?: "payload-unavailable" | "undecodable" | "unknown-schedule" | "unknown-task" | undefined;
   /** Make the job's next claim say `suspect`. This has no effect before format 9. */
   suspect?: boolean | undefined;
 }
@@ -2362,6 +2382,8 @@ export interface TargetInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   nextProbeAt: string | null;
   unreachableFrom?: Array<string>;
+  /** Up to ten, those with the most failures first. */
+  failingUrls?: Array<FailingUrl>;
 }
 
 export interface TargetPage {
@@ -2666,6 +2688,8 @@ export interface WorkerInfo {
   lastSeenAt: string;
   /** True if it has said that it stopped, and has not claimed since. */
   isStopped?: boolean;
+  /** Whether a claim of it is waiting for jobs, or it has claimed in the last 5 seconds. */
+  isPolling?: boolean;
 }
 
 export interface WorkerPage {

@@ -78,9 +78,9 @@ export async function release(
   try {
     await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
   } catch (error) {
-    if (!suspect || !(error instanceof InvalidRequestError)) throw error;
-    // A node before 0.11.0 rejects that field. Its claims make every job that was released a suspect.
-    await release(transport, token, {}, signal);
+    if (!(suspect || reason === "unknown-task") || !(error instanceof InvalidRequestError)) throw error;
+    // A node before 0.11.0 rejects that field and that reason. Its claims make every job that was released a suspect.
+    await release(transport, token, suspect ? {} : { delayS }, signal);
   }
 }
 

@@ -9,6 +9,9 @@ const HAND_BACK_S = 300;
 const WARN_AFTER_S = 120;
 const REFUSALS_MAX = 100_000;
 
+/** The snooze of a job that has no handler here. The node is told that reason. */
+export class HandBack extends Snooze {}
+
 /** Remembers when each job was first refused. The due time would not do, because a job can be late or redriven. */
 export class Refusals {
   readonly #firstAtS = new Map<string, number>();
@@ -26,6 +29,6 @@ export class Refusals {
     if (waitedS >= HAND_BACK_S) return Object.assign(new Error(message), { name: "UnknownTask" });
     if (waitedS >= WARN_AFTER_S)
       warnOnce(`${message}. No other worker has taken such a job for ${WARN_AFTER_S} s; it fails after ${HAND_BACK_S} s`);
-    return new Snooze(Math.max(1, waitedS / 10), { count: false });
+    return new HandBack(Math.max(1, waitedS / 10), { count: false });
   }
 }

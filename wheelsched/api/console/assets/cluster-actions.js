@@ -46,6 +46,6 @@ const RESET_BREAKER = defineAction("reset-breaker", {
   submit: (_, { send, subject }) => send("POST", "targets:reset", subject).then(() => `Closed the breaker of ${subject.target}.`),
 });
 
-export const ResetBreakerButton = ({ target, state }) =>
-  state !== "closed" &&
+export const ResetBreakerButton = ({ target, state, failing_urls }) =>
+  (state !== "closed" || failing_urls) &&
   html`<${ActionButton} action=${RESET_BREAKER} subject=${{ target }} class="small" aria-label="Reset ${target}">Reset<//>`;

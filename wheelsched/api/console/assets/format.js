@@ -142,3 +142,6 @@ export function argumentsText(preview, task) {
   endPart();
   return isCall ? parts.join(", ") : null;
 }
+
+/** Rewrites the instants in one of the node's sentences as the console's times. */
+export const inViewerZone = (text) => text.replaceAll(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (at) => (Date.parse(at) ? time(at) : at));

@@ -6,12 +6,27 @@ import { count, time } from "./format.js";
 import { Filter, html } from "./parts.js";
 
 const RECENT_MS = 2 * 86_400_000;
-const WAITING_JOBS_READ = 200;
+const UNFINISHED = ["SCHEDULED", "QUEUED", "RUNNING", "CANCEL_REQUESTED", "RETRYING"];
+// The node has no index of tasks' names, so they are read from jobs: a few for suggestions, and more for a search.
+const SUGGESTION_JOBS = 200;
+const [SEARCH_PAGE_SIZE, SEARCH_PAGES_MAX] = [1000, 10];
 
 export const isSearch = (query) => Boolean(query.get("payload") || query.get("error"));
 
 /** The period with which a search starts. It is an ordinary filter, so a bulk action covers the same jobs as the list. */
-export const recentDays = () => ({ from: new Date(state.now - RECENT_MS - (state.now % 60_000)).toJSON() });
+export function recentDays() {
+  const from = new Date(state.now - RECENT_MS - (state.now % 60_000)).toJSON();
+  return { from, recent: from }; // `recent` tells this period from one that the user has typed
+}
+
+/** Returns whether these statuses select only unfinished jobs. Those are searched whatever their age. */
+export const areUnfinished = (statuses) => statuses.length > 0 && statuses.every((status) => UNFINISHED.includes(status));
+
+/** Returns the changes to the address that select these statuses. */
+export function withStatuses(query, statuses) {
+  const dropsPeriod = areUnfinished(statuses) && query.get("from") === query.get("recent");
+  return { status: statuses, ...(dropsPeriod && { from: null, recent: null }) };
+}
 
 /** Returns the address for a text from the search box. It is read as queue/key or label:value only if a job matches it that way. */
 export async function searchTarget(text) {
@@ -69,16 +84,35 @@ function completeText(query, order) {
   return period ? `${jobs}, due ${period}.` : `${jobs}.`;
 }
 
-/** Returns the names of the tasks that ran in the last hour, of the next waiting jobs' tasks, and `exact` if a job has that task. */
-export async function taskNames(get, queue, exact) {
-  const tasksOf = (filter) => get("jobs", { queue, view: "basic", ...filter }).then(({ jobs }) => jobs.map(({ labels }) => labels.task));
-  const lists = await Promise.allSettled([
-    get("tasks", { queue, limit: 1000 }).then(({ tasks }) => tasks.map(({ task }) => task)),
-    tasksOf({ status: ["SCHEDULED", "QUEUED", "RETRYING"], limit: WAITING_JOBS_READ }),
-    exact && tasksOf({ label: `task:${exact}`, limit: 1 }),
-  ]);
-  const names = lists.flatMap(({ value }) => value); // the token may be unable to read some of them
+const tasksOf = ({ jobs }) => jobs.map(({ labels }) => labels.task);
+
+/** Merges lists of names, and the names of the tasks that ran in the last hour. The token may be unable to read some of them. */
+async function withRecentTasks(get, queue, ...lists) {
+  const recent = get("tasks", { queue, limit: 1000 }).then(({ tasks }) => tasks.map(({ task }) => task));
+  const names = (await Promise.allSettled([recent, ...lists])).flatMap(({ value }) => value);
   return [...new Set(names.filter(Boolean))].sort();
+}
+
+const taskNames = (get, queue) =>
+  withRecentTasks(get, queue, get("jobs", { queue, view: "basic", status: UNFINISHED, limit: SUGGESTION_JOBS }).then(tasksOf));
+
+/** Finds the tasks whose names contain `text`. `readsAll` is false if there are unfinished or dead jobs that were not read. */
+export async function findTasks(get, queue, text) {
+  const matches = (name) => name?.toLowerCase().includes(text.toLowerCase());
+  let readsAll = true;
+  async function scan(status) {
+    let [found, cursor, pages] = [[], null, 0];
+    do {
+      const page = await get("jobs", { queue, view: "basic", status, limit: SEARCH_PAGE_SIZE, cursor }).catch(() => null);
+      [found, cursor] = [page ? tasksOf(page).filter(matches) : [], page?.next_cursor];
+      readsAll &&= Boolean(page);
+    } while (cursor && !found.length && ++pages < SEARCH_PAGES_MAX);
+    readsAll &&= !cursor;
+    return found;
+  }
+  const exact = get("jobs", { queue, view: "basic", label: `task:${text}`, limit: 1 }).then(tasksOf);
+  const names = await withRecentTasks(get, queue, scan(UNFINISHED), scan("DEAD"), exact);
+  return { tasks: names.filter(matches).map((name) => ({ name, queue })), readsAll };
 }
 
 /** The filter by task. The browser suggests the names that contain what has been typed. */

@@ -3,7 +3,7 @@
 import { dryRun, get, state } from "./api.js";
 import { ActionButton } from "./dialogs.js";
 import { defineAction } from "./draft.js";
-import { count, number, viewerZone } from "./format.js";
+import { count, inViewerZone, number, viewerZone } from "./format.js";
 import { instantField } from "./inputs.js";
 import { html } from "./parts.js";
 
@@ -22,6 +22,14 @@ const RUN_OVERLAPS = {
 async function activeRuns(name, queue) {
   const { jobs } = await get("jobs", { schedule: name, queue, status: ["QUEUED", "RUNNING", "RETRYING"], view: "basic", limit: 20 });
   return jobs.filter(({ flow_run }) => !flow_run).map(({ job_id }) => job_id);
+}
+
+/** Says whether a new run has started, or what it waits for. A token without the read scope cannot tell. */
+async function describeRun(name, { job_id }) {
+  const { status, reasons = [] } = await get(`jobs/${job_id}/waiting`).catch(() => ({}));
+  if (["RUNNING", "RETRYING", "SUCCEEDED", "DEAD"].includes(status)) return `Started a run of ${name}.`;
+  const causes = reasons.filter(({ code }) => code !== "behind-others").map(({ detail }) => inViewerZone(detail));
+  return `Created a run of ${name}${causes.length ? `, which waits because ${causes.join("; ")}` : ""}.`;
 }
 
 const RUN = defineAction("run-schedule", {
@@ -47,7 +55,7 @@ const RUN = defineAction("run-schedule", {
     const counted = (...wanted) => others.filter(({ status }) => wanted.includes(status)).length;
     const [ended, stopping] = [counted("CANCELLED", "SKIPPED"), counted("CANCEL_REQUESTED")];
     const replaced = [ended && `Cancelled ${count(ended, "earlier run")}.`, stopping && `Asked ${count(stopping, "earlier run")} to stop.`];
-    return [`Started a run of ${name}.`, ...replaced].filter(Boolean).join(" ");
+    return [await describeRun(name, run), ...replaced].filter(Boolean).join(" ");
   },
 });
 

@@ -2,7 +2,7 @@
 
 import { pick, usePoll } from "../api.js";
 import { ResetBreakerButton } from "../cluster-actions.js";
-import { NONE, duration, number, relative } from "../format.js";
+import { NONE, count, duration, number, relative } from "../format.js";
 import { Badge, Card, Filter, Loaded, Page, Pager, Table, Time, html } from "../parts.js";
 
 const PAGE_SIZE = 50;
@@ -24,7 +24,7 @@ const STATE_FILTERS = {
 };
 
 const TARGET_COLUMNS = [
-  { title: "Target", look: "long url", cell: ({ target }) => html`<code>${target}</code>` },
+  { title: "Target", look: "long url", cell: ({ target, failing_urls }) => html`<code>${target}</code>${failing_urls?.map(failingUrl)}` },
   { title: "State", look: "tight long", cell: breaker },
   { title: "Waiting", look: "number", cell: ({ waiting }) => number(waiting) },
   { title: "In flight", look: "number", cell: ({ in_flight }) => number(in_flight) },
@@ -35,6 +35,10 @@ const TARGET_COLUMNS = [
 
 function lastError({ last_error, last_error_at: at }) {
   return last_error && html`${last_error}${at && html`<small><${Time} at=${at} /> (${relative(at)})</small>`}`;
+}
+
+function failingUrl({ url, failures, last_failed_at }) {
+  return html`<small class="failing-url"><code>${url}</code> failed ${count(failures, "time")}, last ${relative(last_failed_at)}</small>`;
 }
 
 function breaker({ state, failures, next_probe_at }) {

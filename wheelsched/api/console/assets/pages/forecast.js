@@ -90,6 +90,7 @@ function Grid({ forecast, chosen, choose }) {
 
   return html`
     <div class="card scroll heat">
+      <small class="sideways">Scroll sideways for the rest of each hour →</small>
       <table role="grid" tabindex="0" aria-label="Jobs by minute" aria-activedescendant=${chosen}
         onKeyDown=${onKeyDown} onClick=${({ target }) => moveTo(Number(target.id))}>
         <thead>

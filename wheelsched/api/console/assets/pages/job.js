@@ -7,7 +7,7 @@ import { isCeleryMessage } from "../copy.js";
 import { RetryTasksButton } from "../flow-actions.js";
 import { FlowGraph } from "../flow-graph.js";
 import { NONE, count, duration, errorText, number, relative, secondsBetween } from "../format.js";
-import { spaced, time } from "../format.js";
+import { inViewerZone, spaced, time } from "../format.js";
 import { JobActions } from "../job-actions.js";
 import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
@@ -108,8 +108,6 @@ function Why({ job, reasons, until, ahead }) {
     </div>
   `;
 }
-
-const inViewerZone = (text) => text.replaceAll(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (at) => (Date.parse(at) ? time(at) : at));
 
 // --- what happened
 

@@ -6,7 +6,7 @@ import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
 import { NONE, number, relative, sum, time } from "../format.js";
 import { details } from "../job-details.js";
-import { SearchExtent, SearchOffers, TaskFilter, isSearch, recentDays } from "../job-search.js";
+import { SearchExtent, SearchOffers, TaskFilter, areUnfinished, isSearch, recentDays, withStatuses } from "../job-search.js";
 import { Empty, Filter, JobLink, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { attemptsUsed } from "../policy.js";
 import { QueueFilter } from "./queues.js";
@@ -113,7 +113,8 @@ function Filters({ query, order }) {
   // On a phone, the fields that are used less would push the list off the screen.
   const [isOpen, setOpen] = useState(false);
   const showsAll = isOpen || UNCOUNTED.some((name) => query.get(name));
-  const period = () => !isSearch(query) && !["from", "to", "parent", "error_group"].some((name) => query.get(name)) && recentDays();
+  const isNarrow = areUnfinished(query.getAll("status")) || ["from", "to", "parent", "error_group"].some((name) => query.get(name));
+  const period = () => !isSearch(query) && !isNarrow && recentDays();
   return html`
     <div class=${showsAll ? "filters" : "filters folded"}>
       <${QueueFilter} />
@@ -140,7 +141,7 @@ function Tabs({ query }) {
   function tab({ title, statuses }, jobs) {
     const isChosen = statuses.length ? statuses.some((status) => chosen.includes(status)) : !chosen.length;
     const isCurrent = title === WAITING.title ? showsWaiting : isChosen && !showsWaiting;
-    return html`<a href=${hrefWith({ status: statuses })} aria-current=${isCurrent || null}>${title} ${counts && html`<b>${number(jobs)}</b>`}</a>`;
+    return html`<a href=${hrefWith(withStatuses(query, statuses))} aria-current=${isCurrent || null}>${title} ${counts && html`<b>${number(jobs)}</b>`}</a>`;
   }
   return html`
     <nav class="tabs" aria-label="Statuses">

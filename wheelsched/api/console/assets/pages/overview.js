@@ -65,7 +65,7 @@ function FirstJob() {
   `;
 }
 
-function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history, counted_since, is_loading }) {
+function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, dead_queues = [], lateness, oldest_ready_age_s, history, counted_since, is_loading }) {
   const target = (...page) => (tenant_count > 1 ? href("tenants") : href(...page));
   const link = (status, value) => html`<a href=${target("jobs", { status })}>${number(value)}</a>`;
   // Without the last step, which is not over yet.
@@ -80,9 +80,12 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, latene
     Scheduled: link("SCHEDULED", jobs.scheduled),
     Dead: html`<a href=${target("dead-letters")}>${number(jobs.dead)}</a>`,
   };
+  // A queue in which jobs have died lately is among the problems, which may therefore name them all.
+  const dying = trouble.filter(({ code }) => code === "dying").map(queueName);
+  const namesAllDead = sum(dead_queues.filter((one) => dying.includes(queueName(one))).map((one) => one.jobs)) >= jobs.dead;
   return html`
     ${trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`}
-    ${jobs.dead > 0 && !trouble.some(({ code }) => code === "dying") && html`<${DeadLetters} jobs=${jobs.dead} link=${target("dead-letters")} />`}
+    ${!namesAllDead && html`<${DeadLetters} jobs=${jobs.dead} queues=${dead_queues} link=${target("dead-letters")} />`}
     ${is_loading && html`<p role="status">The backlog is still being loaded, so some due jobs count as scheduled.</p>`}
     <${Facts} look="figures" of=${figures} />
     ${tenant_count > 1 && busiest.length > 0 && html`<${Busiest} tenants=${busiest} />`}
@@ -91,12 +94,20 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, latene
   `;
 }
 
-const DeadLetters = ({ jobs, link }) => html`
-  <div class="notice warn card-head">
-    <p>${count(jobs, "job has", "jobs have")} failed for good, and will not run again without a redrive.</p>
-    <a href=${link}>View dead letters →</a>
-  </div>
-`;
+function DeadLetters({ jobs, queues, link }) {
+  const places = queues.map(
+    (one) => html`${number(one.jobs)} in <a href=${href("dead-letters", { ...(one.tenant && { tenant: one.tenant }), queue: one.queue })}>${queueName(one)}</a>`,
+  );
+  const others = jobs - sum(queues.map((one) => one.jobs));
+  if (places.length && others > 0) places.push(`${number(others)} more`);
+  const where = places.map((place, index) => [index ? ", " : ": ", place]);
+  return html`
+    <div class="notice warn card-head">
+      <p>${count(jobs, "job has", "jobs have")} failed for good, and will not run again without a redrive${where}.</p>
+      <a href=${link}>View dead letters →</a>
+    </div>
+  `;
+}
 
 function Busiest({ tenants }) {
   const all = html`<a href=${href("tenants", { order: "load" })}>All by load →</a>`;

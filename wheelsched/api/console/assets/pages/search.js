@@ -1,7 +1,7 @@
 // Jobs by the end of their id or by job key, tasks by any part of their names, and queues and schedules by the start of their names.
 
 import { href, hrefWith, seesCluster, usePoll } from "../api.js";
-import { SearchOffers, taskNames } from "../job-search.js";
+import { SearchOffers, findTasks } from "../job-search.js";
 import { Card, Empty, Loaded, Page, QueueLink, ScheduleLink, Status, Table, TaskLink, TenantLink, html } from "../parts.js";
 import { jobColumns } from "./jobs.js";
 import { QueueFilter } from "./queues.js";
@@ -26,9 +26,9 @@ export default function Search({ query }) {
   const text = query.get("for") ?? "";
   const poll = usePoll(async (get) => {
     const [found, ...names] = await Promise.all([findJobs(get, query), findNames(get, "queue", text), findNames(get, "schedule", text)]);
-    const tasks = await findTasks(get, query.get("queue"), text);
-    return { ...found, tasks, names: names.flat(), ...(text && seesCluster() && (await findInCluster(get, query, found.jobs))) };
-  }, 30);
+    const tasks = text && (await findTasks(get, query.get("queue"), text));
+    return { ...found, ...tasks, names: names.flat(), ...(text && seesCluster() && (await findInCluster(get, query, found.jobs))) };
+  }, ({ readsAll = true }) => (readsAll ? 30 : 300));
   return html`
     <${Page} title="Search" note="Results for “${text}”" actions=${html`<${QueueFilter} />`}>
       ${text && html`<${SearchOffers} text=${text} queue=${query.get("queue")} />`}
@@ -37,9 +37,9 @@ export default function Search({ query }) {
   `;
 }
 
-function Results({ text, queue, jobs, tasks, names, next, isExact, elsewhere = [], tenants = [] }) {
+function Results({ text, queue, jobs, tasks = [], readsAll = true, names, next, isExact, elsewhere = [], tenants = [] }) {
   const nothing = html`
-    <${Empty} title="Nothing found">
+    <${Empty} title=${readsAll ? "Nothing found" : "Nothing found so far"}>
       Search for a job id or its last 8 digits, a whole job key, a label as name:value, a part of a task's name, or the start of a queue's or schedule's name.<br />
       Payloads and errors have not been searched yet.
     <//>
@@ -52,6 +52,7 @@ function Results({ text, queue, jobs, tasks, names, next, isExact, elsewhere = [
     ${tenants.length > 0 && html`<${Card} title="Tenants"><${Table} label="Tenants" columns=${TENANT_COLUMNS} rows=${tenants} /><//>`}
     ${!jobs.length && !names.length && !elsewhere.length && !tenants.length && !tasks.length && nothing}
     ${!isExact && html`<small>Older jobs may have this job key too. ${!queue && "Choose a queue to search further back."}</small>`}
+    ${!readsAll && !jobs.length && html`<small>Not all waiting and dead jobs were searched for tasks. Choose a queue, or type a task's whole name.</small>`}
     ${next && html`<small>Not all job ids were searched. <a href=${hrefWith({ cursor: next })}>Continue the search</a></small>`}
     ${!jobs.length && html`<small><a href=${href("jobs", { queue, task: text })}>List the jobs of the task with this name</a></small>`}
     ${text.includes(":") && html`<small><a href=${href("jobs", { label: text })}>List the jobs that have this label instead</a></small>`}
@@ -75,11 +76,6 @@ async function findInCluster(get, query, known) {
   const searches = [get("tenants", { search: query.get("for"), limit: 25 }), !known.length && findJobs(get, query, true)];
   const [named, found] = (await Promise.allSettled(searches)).map(({ value }) => value || null);
   return { tenants: named?.tenants, elsewhere: found?.jobs.map((job) => ({ ...job, tenant: found.tenants[job.job_id] })) };
-}
-
-async function findTasks(get, queue, text) {
-  const names = text ? await taskNames(get, queue, text) : [];
-  return names.filter((name) => name.toLowerCase().includes(text.toLowerCase())).map((name) => ({ name, queue }));
 }
 
 async function findNames(get, kind, prefix) {

@@ -20,8 +20,8 @@ const COLUMNS = [
   { title: "Queues", look: "rest", cell: queueLinks },
 ];
 
-export const isPresent = ({ running, last_seen_at, is_stopped }) =>
-  running > 0 || (!is_stopped && secondsBetween(last_seen_at, state.now) <= SILENT_AFTER_S);
+export const isPresent = ({ running, last_seen_at, is_stopped, is_polling = true }) =>
+  running > 0 || (!is_stopped && is_polling && secondsBetween(last_seen_at, state.now) <= SILENT_AFTER_S);
 
 /** Returns the running jobs of these workers, and their slots if all have reported them, as in "1 of 6". */
 export function usage(workers) {
