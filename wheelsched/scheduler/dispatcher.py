@@ -510,8 +510,8 @@ class Dispatcher:
         self._load_began_ms = self._clock.wall_ms()
         for group in self.led:
             self.loader.start(group)
-        for lane in LANES:
-            await self.loader.rebuild_lane(lane)
+        for lane in LANES:  # Nothing fires meanwhile, so only a virtual clock waits for all sleepers.
+            await self.loader.rebuild_lane(lane, finishes_paced=isinstance(self._clock, VirtualClock))
         await self.loader.load_ahead()
 
     # Effects.

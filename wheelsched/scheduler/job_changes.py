@@ -28,7 +28,7 @@ from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # jobs that became QUEUED, by lane
 
 # Looked up once: every changed job passes through here, and each access to an enum member costs 0.1 us.
-_CANCEL_REQUESTED, _DISCARDED = int(Status.CANCEL_REQUESTED), int(Status.DISCARDED)
+_RETRYING, _CANCEL_REQUESTED, _DISCARDED = int(Status.RETRYING), int(Status.CANCEL_REQUESTED), int(Status.DISCARDED)
 _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _QUEUED = Status.QUEUED
 
@@ -160,6 +160,8 @@ class JobChangeHandler:
             return
         if before is None or before.status > _CANCEL_REQUESTED or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
             self._note_new_rows(group, after, queue)
+        if after.status == _RETRYING:
+            self._loader.leave_to_effects(group, after)
         if self._loader.will_read(group, after):
             return
         if status_of(after, watermark_ms) is _QUEUED:

@@ -129,7 +129,7 @@ def test_timers_that_overflow_the_cache_take_no_objects_and_leave_no_file(tmp_pa
     tracemalloc.start()
     try:
         for number in range(count):
-            distant.add(number % 2, replace(job, serial=2**64 - 1 - number, next_attempt_at_ms=count - number), queue)
+            distant.add_many(number % 2, [(replace(job, serial=2**64 - 1 - number, next_attempt_at_ms=count - number), queue)])
         assert tracemalloc.get_traced_memory()[0] < 10 * count
     finally:
         tracemalloc.stop()

@@ -3,12 +3,17 @@
 Each row is read once, by range scans in slices of a few milliseconds. A group's *mark* (`Timers.loaded_ms`) moves before the range up to it
 is read, and the unread part of the range is recorded. If a job changes during a scan, the scan loads it if it has not reached the row yet
 (`will_read`); otherwise the command's effect does. So each job enters memory exactly once, and an interrupted scan can resume.
+
+Retries and sleepers lie among the due jobs, and there may be millions. While a scan finds mostly those, it is *paced*: it reads smaller
+slices in the pacer's turns, and lets other jobs be loaded before it reaches them (`early_loads.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from itertools import islice
 
 from wheelsched.core.clock import Clock
 from wheelsched.engine import JobCache
@@ -29,9 +34,10 @@ from wheelsched.model.rows import (
     status_of,
     timer_flags,
 )
-from wheelsched.model.states import LEASED, Status, TimingLane
+from wheelsched.model.states import LANES, LEASED, Status, TimingLane
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.firing.early_loads import EarlyLoads
 from wheelsched.scheduler.firing.merged_index import read_merged
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
@@ -42,6 +48,7 @@ from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 SLICE_ROWS = 500
 SLICE_RETRIES = 100
+SLICE_QUEUES = 16
 # Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.
 SLICE_BYTES = 2 * 1024 * 1024
 SLICE_ROWS_MIN = 8
@@ -60,6 +67,14 @@ Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a read
 _JobFilter = Callable[[QueueState, JobState], bool]
 _StopCondition = Callable[[JobState], bool]
 _QUEUED = Status.QUEUED
+
+
+class _Read(Enum):
+    """What one turn of the loader has read."""
+
+    LAST_SLICE = auto()
+    SLICE = auto()  # and its group and lane have more
+    PACED_SLICE = auto()
 
 
 def _earliest_group(ranges: dict[tuple[int, int], Range], lane: int) -> int | None:
@@ -132,6 +147,8 @@ class TimerLoader:
         self._lock = asyncio.Lock()
         self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows at or below the watermark
         self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows above the watermark
+        self._is_paced: dict[tuple[int, int], bool] = {}  # for the ranges in `_behind`, once their first slice is read
+        self._early: dict[int, EarlyLoads] = {}  # by group, while it has a range in `_behind`
         self._slice_rows = SLICE_ROWS
         self._has_new_group = False  # tells `run` to move a new group's marks before reading further
         self._slice_count = 0
@@ -144,9 +161,10 @@ class TimerLoader:
 
         `rebuild_lane` then reads the jobs whose `fire_at` the watermark has reached, and `load_ahead` reads the later ones.
         """
+        self.end(group)
+        above_ms = self._fired_ms(group) + 1
+        self._early[group] = EarlyLoads(self._store, group, above_ms)
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
-            self._ahead.pop((lane, group), None)
-            above_ms = self._fired_ms(group) + 1
             self._timers.loaded_ms[lane][group] = above_ms
             start = self._heads.lower_bound(keys.JOBS, keys.job_range(group, lane, 0)[:3])
             self._behind[lane, group] = (start, keys.job_range(group, lane, above_ms))
@@ -158,6 +176,8 @@ class TimerLoader:
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
             self._behind.pop((lane, group), None)
+            self._is_paced.pop((lane, group), None)
+        self._early.pop(group, None)
 
     @property
     def is_behind(self) -> bool:
@@ -186,9 +206,16 @@ class TimerLoader:
         """
         if not self._behind and not self._ahead:
             return False
-        key = job_key_of(group, state)
-        ranges = (self._behind.get((state.lane, group)), self._ahead.get((state.lane, group)))
-        return any(left is not None and left[0] <= key < left[1] for left in ranges)
+        return self._will_restore(group, state) or self._will_set_timer(group, state)
+
+    def _will_restore(self, group: int, state: JobState) -> bool:
+        left = self._behind.get((state.lane, group))
+        return left is not None and left[0] <= job_key_of(group, state) < left[1] and state not in self._early[group]
+
+    def leave_to_effects(self, group: int, state: JobState) -> None:
+        """Have a paced scan skip a job that has just got a new time for its next attempt, so that the caller can set its timer now."""
+        if self._is_paced.get((state.lane, group)) and self._will_restore(group, state):
+            self._early[group].job_ids.add(state.job_id)
 
     def cover_watermark(self, group: int) -> None:
         """Make sure that the time up to which a group's jobs are loaded (`Timers.loaded_ms`) is later than the group's watermark.
@@ -256,13 +283,13 @@ class TimerLoader:
             self._on_timers()
         if retry_count == SLICE_RETRIES:
             return  # The range stays unread, so that the other retries follow.
-        if rows := self._next_slice(self._ahead, group, lane):
+        if rows := self._next_slice(self._ahead, group, lane, self._slice_rows):
             self._add_timers(group, lane, rows)
             if lane == TimingLane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
                 self._job_cache.add_rows(self._store, rows)  # cache the jobs now, because there is no time to read them when they fall due
             self._on_timers()
 
-    def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:
+    def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int, wanted: int) -> Rows:
         """Read and return the next batch of job rows that are still to be loaded for a group and lane, and advance their range in `ranges`.
 
         The caller must add the jobs to memory without awaiting, because `will_read` already treats them as loaded.
@@ -270,7 +297,6 @@ class TimerLoader:
         left = ranges.get((lane, group))
         if left is None:
             return []
-        wanted = self._slice_rows
         rows = self._store.scan(keys.JOBS, *left, wanted)
         if len(rows) < wanted:
             del ranges[lane, group]
@@ -335,69 +361,112 @@ class TimerLoader:
             self._has_new_group = False
             while self.is_reading and not self._has_new_group:
                 async with self._lock:
-                    has_more = self._read_next()
-                if has_more or not self._slice_count % SLICES_PER_YIELD:
-                    await (asyncio.sleep(0) if has_more or self._behind else pace())
+                    read = self._read_next()
+                if read is not _Read.LAST_SLICE or not self._slice_count % SLICES_PER_YIELD:
+                    is_urgent = read is _Read.SLICE or (read is _Read.LAST_SLICE and self.is_behind)
+                    await (asyncio.sleep(0) if is_urgent else pace())
                     if self._clock.mono_ms() >= again_ms:
                         break
             if not self.is_reading:
                 await self.wakeup.wait_until(again_ms)
 
-    def _read_next(self) -> bool:
-        """Load one batch of due jobs and one batch of timers, for the group and lane whose turn it is. Return whether it has more to load.
+    def _read_next(self) -> _Read:
+        """Load one batch of due jobs and one batch of timers, for the group and lane whose turn it is.
 
         Precise jobs come first. Groups take turns, so that one group's backlog does not hold up another's jobs and timers. The turns carry
         over changes of leadership, so a node that keeps losing and regaining its groups does not always start with the same group.
 
         While there is a backlog, every other batch comes from the group with the earliest unread job instead. Otherwise, if the oldest
         jobs lie in a few groups, workers could claim them faster than they are loaded, and would go on to newer ones.
+
+        A paced scan waits for its group's timers, and takes turns with the flexible jobs.
         """
         if not self.is_reading:
-            return False
-        lane, group = key = min((*self._behind, *self._ahead), key=lambda each: (each[0], self._last_slice.get(each, 0)))
+            return _Read.LAST_SLICE
+        lane, group = key = min((*self._behind, *self._ahead), key=self._turn_of)
         self._slice_count += 1
-        if self._is_turn_of_earliest and (earliest := _earliest_group(self._ahead | self._behind, lane)) is not None:
+        if self._is_turn_of_earliest and (earliest := _earliest_group(self._ahead | self._unpaced(), lane)) is not None:
             lane, group = key = lane, earliest
         else:
             self._last_slice[key] = self._slice_count
-        if key in self._behind:
+        if self._has_only_paced_rows(key):
+            self._rebuild_slice(group, lane)
+            self._is_turn_of_earliest = False
+            return _Read.PACED_SLICE
+        if key in self._behind and not self._is_paced.get(key):
             self._rebuild_slice(group, lane)
         self._load_slice(group, lane)
         has_more = key in self._behind or key in self._ahead
         self._is_turn_of_earliest = has_more and not self._is_turn_of_earliest
-        return has_more
+        return _Read.SLICE if has_more else _Read.LAST_SLICE
+
+    def _turn_of(self, key: tuple[int, int]) -> tuple[int, int]:
+        return TimingLane.FLEXIBLE if self._has_only_paced_rows(key) else key[0], self._last_slice.get(key, 0)
+
+    def _has_only_paced_rows(self, key: tuple[int, int]) -> bool:
+        return self._is_paced.get(key, False) and key not in self._ahead
+
+    def _unpaced(self) -> dict[tuple[int, int], Range]:
+        return {key: left for key, left in self._behind.items() if not self._is_paced.get(key)}
 
     # Rebuilding after a start or a clock step: rows at or below the watermark.
 
-    async def rebuild_lane(self, lane: int) -> None:
+    async def rebuild_lane(self, lane: int, *, finishes_paced: bool = True) -> None:
         """Load the unfinished jobs of one lane (precise or flexible) whose `fire_at` the watermark has passed, in all led groups.
 
-        Each job goes into a ready queue, the timers or the leases, according to its state.
+        Each job goes into a ready queue, the timers or the leases, according to its state. Unless `finishes_paced` is set, a scan that
+        becomes paced is left to `run`.
         """
         async with self._lock:
             for group in list(self._led):
-                await self._rebuild_group(group, lane)
+                await self._rebuild_group(group, lane, finishes_paced)
 
-    async def _rebuild_group(self, group: int, lane: int) -> None:
-        while (lane, group) in self._behind:
+    async def _rebuild_group(self, group: int, lane: int, finishes_paced: bool) -> None:
+        while (lane, group) in self._behind and (finishes_paced or not self._is_paced.get((lane, group))):
             self._rebuild_slice(group, lane)
             if (lane, group) in self._behind:
                 await asyncio.sleep(0)
 
     def _rebuild_slice(self, group: int, lane: int) -> None:
-        self._restore(group, lane, self._next_slice(self._behind, group, lane))
+        if self._is_paced.get(key := (lane, group)):
+            self._load_small_queues(group)
+        wanted = min(self._slice_rows, SLICE_RETRIES) if self._is_paced.get(key, True) else self._slice_rows
+        states = self._read_unloaded(group, [job_key for job_key, _ in self._next_slice(self._behind, group, lane, wanted)])
+        self._restore(group, lane, states)
+        if key in self._behind:
+            watermark_ms = self._watermark_ms(group)
+            self._is_paced[key] = 2 * sum([due_at_ms(state) <= watermark_ms for state in states]) <= len(states)
+            return
+        self._is_paced.pop(key, None)
         if not self.is_rebuilding(group):
+            self._early.pop(group, None)
             self._on_rebuilt(group)
 
-    def _restore(self, group: int, lane: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        job_ids = [keys.parse_job_key(key)[4] for key, _ in rows]
-        states = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
+    def _load_small_queues(self, group: int) -> None:
+        """Load the next few queues that have at most one slice of rows in this group, ahead of the scan."""
+        early, rows_left = self._early[group], SLICE_RETRIES
+        unread = {lane: self._behind[lane, group] for lane in LANES if (lane, group) in self._behind}
+        for tenant, queue in islice(early.untried_queues, SLICE_QUEUES):
+            if (job_keys := early.job_keys_of(tenant, queue, SLICE_ROWS)) is None:
+                continue
+            for lane, (start, end) in unread.items():
+                states = self._read_unloaded(group, [key for key in job_keys if start <= key < end])
+                early.queues.add((lane, tenant, queue))  # first, because a job key does not release a job that the loader will read
+                self._restore(group, lane, states)
+            if (rows_left := rows_left - len(job_keys)) <= 0:
+                return
+
+    def _read_unloaded(self, group: int, job_keys: Sequence[bytes]) -> list[JobState]:
+        """Return the states of the jobs whose rows have these keys, except for those that were loaded early."""
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, key[-16:]) for key in job_keys])  # a key ends with the id
+        early = self._early[group]
+        return [state for row in rows if row is not None and (state := decode_state(row)) not in early]
+
+    def _restore(self, group: int, lane: int, states: Sequence[JobState]) -> None:
         watermark = self._watermark_ms(group)
         ready: list[tuple[JobState, QueueState]] = []
-        for row in states:
-            if row is None:
-                continue
-            state = decode_state(row)
+        waiting: list[tuple[JobState, QueueState]] = []
+        for state in states:
             queue = self._queues.ensure(state.tenant, state.queue)
             if state.callback:
                 self._on_callback()
@@ -410,9 +479,11 @@ class TimerLoader:
                 else:
                     ready.append((state, queue))
             elif state.held or due_at_ms(state) > watermark:
-                self._timers.add(group, state, queue)
+                waiting.append((state, queue))
             if state.start_deadline_ms >= 0 and state.attempt == 0 and not (state.held and state.run is not None):
                 self._leases.watch_start(state.job_id, queue, lane, state.fire_at_ms, state.start_deadline_ms)
+        if self._timers.add_many(group, waiting):
+            self._on_timers()
         self._on_ready(group, lane, pack(ready))
 
     def find_lease(self, group: int, job_id: bytes) -> Lease | None:

@@ -73,21 +73,23 @@ class DistantRetries:
     def __len__(self) -> int:
         return sum(table.counts.total() for table in self._tables.values())
 
-    def add(self, group: int, state: JobState, queue: QueueState) -> None:
+    def add_many(self, group: int, jobs: Iterable[tuple[JobState, QueueState]]) -> None:
         if (table := self._tables.get(group)) is None:
             table = self._tables[group] = _Table()
             columns = "number INTEGER PRIMARY KEY, serial UNIQUE, lane, due_ms, job_id, version, fire_at_ms, priority, is_callback, queue"
             self._execute(f"CREATE TABLE g{group} ({columns})")
             self._execute(f"CREATE INDEX due{group} ON g{group} (lane, due_ms)")
-        self._last_number += 1
-        due_ms = due_at_ms(state)
-        job = (state.job_id, state.version, state.fire_at_ms, state.priority, state.callback, queue.number)
-        key = (self._last_number, state.serial - _SERIAL_OFFSET, state.lane, due_ms)
-        self._execute(f"INSERT INTO g{group} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", *key, *job)
-        self._queues[queue.number] = queue
-        table.counts[queue, state.priority] += 1
-        table.first_ms[state.lane] = min(table.first_ms.get(state.lane, due_ms), due_ms)
-        queue.retrying[state.priority] += 1
+        rows: list[_Row] = []
+        for state, queue in jobs:
+            self._last_number += 1
+            due_ms = due_at_ms(state)
+            key = (self._last_number, state.serial - _SERIAL_OFFSET, state.lane, due_ms)
+            rows.append((*key, state.job_id, state.version, state.fire_at_ms, state.priority, state.callback, queue.number))
+            self._queues[queue.number] = queue
+            table.counts[queue, state.priority] += 1
+            table.first_ms[state.lane] = min(table.first_ms.get(state.lane, due_ms), due_ms)
+            queue.retrying[state.priority] += 1
+        self._connect().executemany(f"INSERT INTO g{group} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
     def has(self, group: int, serial: int) -> bool:
         return group in self._tables and bool(self._select(group, "serial = ?", serial - _SERIAL_OFFSET))
@@ -172,10 +174,13 @@ class DistantRetries:
         return [DistantRetry(row[0], row[1] + _SERIAL_OFFSET, *row[2:8], bool(row[8]), self._queues[row[9]]) for row in rows]
 
     def _execute(self, statement: str, *values: int | bytes) -> list[_Row]:
+        return self._connect().execute(statement, values).fetchall()
+
+    def _connect(self) -> sqlite3.Connection:
         if self._database is None:
             self._database = _open(self._path)
             self._close = weakref.finalize(self, self._database.close)
-        return self._database.execute(statement, values).fetchall()
+        return self._database
 
 
 def _open(path: Path | None) -> sqlite3.Connection:

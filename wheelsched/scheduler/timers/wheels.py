@@ -28,7 +28,7 @@ SWEEP_RECORDS_MAX = 32_768
 SWEEP_DETAILS_MAX = 2_048
 # Once a group has this many overflow records, its retries beyond the horizon go to disk. A node with few retries thus needs no file.
 SPILL_FROM_COUNT = 64
-_NEXT, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.BUFFERED)
+_NEXT, _BUFFERED, _RETRYING = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.BUFFERED), int(Status.RETRYING)
 # The timer's kind is in the low byte of the record's flags, at this offset.
 _FLAGS_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))
@@ -173,8 +173,8 @@ class Timers:
             self._forget_details(group, state.serial)
             self.distant.remove(group, state.serial)
             retry = kind == KIND_RETRY
-            if retry and not state.held and due_ms >= self.loaded_ms[state.lane][group] and len(self._details[group]) >= SPILL_FROM_COUNT:
-                self.distant.add(group, state, queue)
+            if self._belongs_on_disk(group, state):
+                self.distant.add_many(group, [(state, queue)])
                 return
             width = 0 if run is None else run.flow_width
             details = OverflowTimerRecord(
@@ -202,6 +202,22 @@ class Timers:
                 return  # it waits for other jobs to end, not for a time
         wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
+
+    def add_many(self, group: int, jobs: Sequence[tuple[JobState, QueueState]]) -> int:
+        """Call `add` for jobs that have no timer yet, but write distant retries in bulk. Return how many did not go to disk."""
+        distant = []
+        for job in jobs:
+            if self._belongs_on_disk(group, job[0]):
+                distant.append(job)
+            else:
+                self.add(group, *job)
+        if distant:
+            self.distant.add_many(group, distant)
+        return len(jobs) - len(distant)
+
+    def _belongs_on_disk(self, group: int, state: JobState) -> bool:
+        is_distant = state.status == _RETRYING and state.next_attempt_at_ms >= self.loaded_ms[state.lane][group]
+        return is_distant and not state.held and len(self._details[group]) >= SPILL_FROM_COUNT
 
     def load_distant(self, group: int, lane: int, count: int) -> int:
         """Set the timers of up to `count` retries on disk that are now due before `loaded_ms`. Return how many there were."""
