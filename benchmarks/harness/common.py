@@ -15,7 +15,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -343,14 +343,20 @@ class Node:
 
 @contextmanager
 def running_node(
-    settings: Mapping[str, object] | None = None, *, start: bool = True, checkout: Path = ROOT, python: str = sys.executable
+    settings: Mapping[str, object] | None = None,
+    *,
+    start: bool = True,
+    checkout: Path = ROOT,
+    python: str = sys.executable,
+    kept: Path | None = None,
 ) -> Iterator[Node]:
-    """A node on a directory that goes away with it."""
+    """A node on a directory that goes away with it, or in the directory `kept`."""
     # A thousand long polls, and RocksDB's files beside them, are more than the usual soft limit.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < min(hard, 65_536):
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
-    with temporary_directory() as directory:
+    with temporary_directory() if kept is None else nullcontext(kept.resolve()) as directory:
+        directory.mkdir(parents=True, exist_ok=True)
         node = Node(directory / "data", settings, checkout, python)
         try:
             if start:

@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from statistics import median
 from typing import Any, Final
 from unittest.mock import patch
@@ -67,8 +68,8 @@ def start(node: Node, limit_mib: int) -> None:
 
 
 @contextmanager
-def limited_node(limit_mib: int, **scheduler: float) -> Iterator[Node]:
-    with running_node(_SETTINGS | {f"scheduler.{name}": value for name, value in scheduler.items()}, start=False) as node:
+def limited_node(limit_mib: int, kept: Path | None = None, /, **scheduler: float) -> Iterator[Node]:
+    with running_node(_SETTINGS | {f"scheduler.{name}": value for name, value in scheduler.items()}, start=False, kept=kept) as node:
         start(node, limit_mib)
         yield node
 

@@ -1,7 +1,7 @@
-"""Hold a million sleeping jobs, and time signals beside them: `python -m benchmarks.scenarios.sleepers [--jobs N] [--check]`.
+"""Hold a million sleeping jobs, and time signals beside them: `python -m benchmarks.scenarios.sleepers [--keep DIR] [--check]`.
 
-The jobs wait for a day, which is beyond the horizon. `harness/sleeper_filler.py` adds them, and then the node starts and must find them
-all. It has the caches of a small memory limit, so that they hide little.
+The jobs wait for a year, which is beyond the horizon. `harness/sleeper_filler.py` adds them, and then the node starts and must find them
+all. It has the caches of a small memory limit, so that they hide little. With `--keep`, a later run reuses them.
 
 Beside 100 sleepers and beside all, this measures the node's memory, the lateness of another tenant's precise jobs, and the time from
 sending a signal until its handler continues. The command's time includes its start.
@@ -40,7 +40,7 @@ _COMMAND_SIGNALS_MAX: Final = 5
 
 
 def add_sleepers(node: Node, count: int, seconds_max: float) -> Any:
-    """Stop the node, add up to `count` sleepers, and return what the filler prints."""
+    """Stop the node, add sleepers until it has `count`, and return what the filler prints."""
     node.terminate()
     limit = [f"{name}={value}" for name, value in limit_memory(node.data_dir.with_name("system"), SMALL_MIB).items()]
     return drive(["env", *limit, sys.executable, "-m", "benchmarks.harness.sleeper_filler"], node.data_dir, QUEUE, count, seconds_max)
@@ -86,22 +86,25 @@ def measure_start(node: Node, name: str, seconds: int) -> Iterator[Figure]:
     yield Figure(f"{name}: loaded within", time.monotonic() - began_s, "s")
 
 
-def measure(node: Node, programs: Mapping[str, Sequence[str]], given: argparse.Namespace) -> Iterator[Figure]:
-    with Client(node.url) as client:
-        client.tenants.put(OTHER_TENANT)
-    count, sizes = 0, []
-    for wanted in (FEW, given.jobs):
-        filled = add_sleepers(node, wanted - count, given.fill_s)
-        count += filled["added"]
-        name = f"{count:,} sleepers"
-        yield Figure(f"{name}: CPU to add one", 1e6 * filled["cpu_s"] / filled["added"], "µs")
-        yield Figure(f"{name}: memory of the node that added them", filled["memory_bytes"] / MIB, "MiB", HIGH_SHARE * SMALL_MIB)
-        yield from measure_start(node, name, given.seconds)
-        check_sleepers(node, count)
-        sizes.append(process_bytes(node.pid))
-        yield Figure(f"{name}: memory", sizes[-1] / MIB, "MiB", HIGH_SHARE * SMALL_MIB)
-        yield Figure(f"{name}: timers in memory", node.status()["timers"]["count"], "")
-        yield from measure_delays(node, name, programs, given)
+def measure(programs: Mapping[str, Sequence[str]], given: argparse.Namespace) -> Iterator[Figure]:
+    sizes = []
+    for wanted, directory in ((FEW, None), (given.jobs, given.keep)):
+        with limited_node(SMALL_MIB, directory) as node:
+            with Client(node.url) as client:
+                client.tenants.put(OTHER_TENANT)
+            filled = add_sleepers(node, wanted, given.fill_s)
+            count = filled["found"] + filled["added"]
+            name = f"{count:,} sleepers"
+            if filled["added"]:
+                yield Figure(f"{name}: CPU to add one", 1e6 * filled["cpu_s"] / filled["added"], "µs")
+                yield Figure(f"{name}: memory of the node that added them", filled["memory_bytes"] / MIB, "MiB", HIGH_SHARE * SMALL_MIB)
+            yield from measure_start(node, name, given.seconds)
+            check_sleepers(node, count)
+            sizes.append(process_bytes(node.pid))
+            yield Figure(f"{name}: memory", sizes[-1] / MIB, "MiB", HIGH_SHARE * SMALL_MIB)
+            yield Figure(f"{name}: timers in memory", node.status()["timers"]["count"], "")
+            yield from measure_delays(node, name, programs, given)
+            node.terminate()
     yield Figure("memory per sleeper", (sizes[1] - sizes[0]) / (count - FEW), "bytes", BYTES_PER_SLEEPER_MAX, "with the caches' growth")
 
 
@@ -117,6 +120,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=1_000_000, help="how many jobs sleep (1,000,000)")
     parser.add_argument("--fill-s", type=float, default=1_200, help="stop adding sleepers after this long, and go on with fewer (1,200)")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the sleepers in this directory, and add only those that it lacks")
     parser.add_argument("--signals", type=int, default=50, help="how many signals to time through each SDK (50)")
     parser.add_argument("--seconds", type=int, default=4, help="how long each run of precise jobs lasts (4)")
     parser.add_argument("--via", nargs="+", choices=WAYS, default=WAYS, help="what sends the signals (all)")
@@ -127,8 +131,8 @@ def main() -> int:
     if "typescript" in given.via and not (typescript.has_node() and (typescript.SDK / "node_modules").is_dir()):
         parser.error("the TypeScript SDK needs Node.js and `npm ci` in sdk/typescript; to omit it, pass --via python command")
     figures = []
-    with temporary_directory() as project, limited_node(SMALL_MIB) as node:
-        for figure in measure(node, {way: program_for(way, project) for way in given.via}, given):
+    with temporary_directory() as project:
+        for figure in measure({way: program_for(way, project) for way in given.via}, given):
             print(f"{figure.name}: {figure.value:,.1f} {figure.unit}", file=sys.stderr, flush=True)  # in case the run is cut short
             figures.append(figure)
     return report("sleeping jobs and their signals", figures, check=given.check)
