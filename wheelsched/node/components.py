@@ -221,8 +221,9 @@ class NodeComponents:
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         self.rewinds = RewindService(store, replicas, leaders, dispatcher.timetable, clock, trusted_time, self._is_clock_confirmed)
-        attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
+        attempts = AttemptService(store, replicas, dispatcher, queues, leaders, rng, metrics)
         self.give_back = attempts.give_back
+        self.find_ended_wait = attempts.find_ended_wait
         self.claim_receipts = ClaimReceipts(clock, attempts.give_back)
         leaders.serve(ABANDON_CLAIM, self.claim_receipts.abandon)
         self.heartbeat_many = attempts.heartbeat_many

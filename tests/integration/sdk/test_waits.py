@@ -10,7 +10,7 @@ from tests.integration.sdk.test_tasks import served, working
 from tests.support import waiting
 from tests.support.sealed import CODEC
 from wheelsched.client import NewJob
-from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, PayloadTooLarge, WaitEnded
+from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, PayloadTooLarge, StaleLease, WaitEnded
 from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT, WAITS_MAX
 from wheelsched.testing import open_test_node, perform, perform_batch
 from wheelsched.worker import App, Fatal, Snooze, Stopped, current_job
@@ -61,6 +61,22 @@ async def test_a_signal_wakes_the_job_which_has_used_no_attempt_and_repeats_no_s
     assert await node.client.jobs.signal(job_id, "paid", {"amount": 7})
     assert await outcome(node, app, job_id) == ("SUCCEEDED", {"amount": 7})
     assert calls == ["reserve"]
+
+
+async def test_a_wait_that_has_ended_is_not_written_to_the_log_again(node, monkeypatch):
+    def ask(token):
+        return node.client.request("POST", f"/v1/attempts/{token}:wait", {"name": "paid", "timeout_s": DAY_S})
+
+    job_id = await start(node, checkout())
+    await node.client.jobs.signal(job_id, "paid", 7)
+    (claimed,) = await node.client.claim("q")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(node.node), "propose", lambda *_: pytest.fail("a command was proposed"))
+        assert await ask(claimed.lease_token) == b'{"ended":{"paid":7}}'
+    await node.client.release(claimed.lease_token)
+    await node.client.claim("q")
+    with pytest.raises(StaleLease):
+        await ask(claimed.lease_token)
 
 
 async def test_a_sleep_ends_exactly_on_time_across_a_crash_and_a_deployment(node):
