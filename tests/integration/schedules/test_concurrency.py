@@ -49,6 +49,7 @@ async def test_no_more_runs_are_leased_than_the_definition_allows() -> None:
 async def test_runs_put_aside_do_not_hold_back_other_jobs_of_the_queue() -> None:
     async with open_test_node() as node:
         await _backfilled(node, 200, limit=1)
+        await node.advance(ms=1)  # Within one millisecond, the order would depend on the random id.
         await node.create("q", payload="plain")
         # The first call comes as far as the run that may start; the next one passes over all that is put aside.
         claimed = await node.claim("q", jobs_max=100) + await node.claim("q", jobs_max=100)
