@@ -27,7 +27,7 @@ from wheelsched.model.commands import EntryPayload, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import build
-from wheelsched.raft import AnyMessage
+from wheelsched.raft import AnyMessage, without_pulses
 
 ZONES: Final = ("a", "b", "c")
 _HEADER_BYTES: Final = len(encode_frame(FrameKind.PING, b"", 1))
@@ -109,8 +109,10 @@ class VirtualZones(VirtualRegions):
             return request(transport, node, method, body, timeout_ms)
 
         def counted_batch(pairs: Sequence[tuple[int, AnyMessage]]) -> bytes:
-            traffic.by_node[OWNER.get()] += len(pairs)
-            traffic.by_kind.update(type(message).__name__ for _, message in pairs)
+            # A pulse counts as its heartbeats, because its work still grows with them.
+            kinds = [type(part).__name__ for _, message in pairs for part in without_pulses(message)]
+            traffic.by_node[OWNER.get()] += len(kinds)
+            traffic.by_kind.update(kinds)
             return encode_raft_batch(pairs)
 
         def counted_entry(entry: EntryPayload, *buffer: bytearray) -> bytes:

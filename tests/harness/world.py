@@ -18,7 +18,7 @@ from tests.harness.virtual_loop import OWNER, LoopClock, VirtualLoop
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
-from wheelsched.raft import AnyMessage, decode_message, encode_message
+from wheelsched.raft import AnyMessage, decode_message, encode_message, without_pulses
 from wheelsched.store import StoreFailed
 from wheelsched.store.memory import MemoryStore, SortedRows, _apply
 
@@ -245,7 +245,8 @@ class Network:
     def send(self, sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         for group, message in messages:
             assert (message.group, message.sender, message.to) == (group, sender, to)
-            self._world.on_message(message)
+            for part in without_pulses(message):
+                self._world.on_message(part)
         data = [encode_message(message) for _, message in messages]
         if not self.is_open(sender, to):
             if self._world.weather.holds_cut:

@@ -33,7 +33,7 @@ import wheelsched.raft.raft as raft_module
 from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
-from tests.sim import cluster_sim, raft_mutants, simulate, simulate_node, simulate_plans, simulate_schedules
+from tests.sim import cluster_sim, raft_mutants, simulate, simulate_node, simulate_plans, simulate_schedules, stale_pulses
 from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
@@ -116,6 +116,7 @@ _apply_conf = Raft.apply_conf
 _write = MemoryStore._write
 _install = RaftLog.install
 _run = LogEntryApplier._run
+_extend_lease = LeadershipTracker._extend_lease
 _wait = InflightProposals.wait
 _drain = RemoteClaims.drain
 _claim_one = attempts_module._claim_one
@@ -163,6 +164,16 @@ async def reads_without_quorum(self: MultiRaft, group: int) -> None:
 def leads_without_lease(self: LeadershipTracker, member: Any) -> bool:
     leadership = member.raft.leadership
     return leadership is not None and member.state.applied_index >= leadership.first_own_index
+
+
+def leases_from_the_response(self: LeadershipTracker, member: Any, sent_at_ms: int) -> None:
+    _extend_lease(self, member, self._clock.mono_ms())
+
+
+def confirms_the_newest_pulse(self: LeadershipTracker, member: Any) -> None:
+    if member.pulses:
+        self._extend_lease(member, member.pulses[-1][1])
+        member.pulses.clear()
 
 
 async def moves_mark_after_scan(self: TimerLoader, group: int, lane: int) -> None:
@@ -347,6 +358,8 @@ BUGS: Final = (
         ((replicas_module, "NEEDS_LEASE", ()), (LeadershipTracker, "may_lead", leads_without_lease)),
         (("cluster_sim", 20), ("simulate", 20)),
     ),
+    Bug("lease counted from a pulse's response", ((LeadershipTracker, "_extend_lease", leases_from_the_response),), (("stale_pulses", 5),)),
+    Bug("stale response confirms the newest pulse", ((LeadershipTracker, "renew", confirms_the_newest_pulse),), (("stale_pulses", 5),)),
     Bug(
         "loader mark moved after the scan",
         ((TimerLoader, "_load_group", moves_mark_after_scan), (TimerLoader, "run", loads_group_by_group)),
@@ -441,6 +454,8 @@ def runner_of(hunter: str) -> Callable[[int], object]:
     match hunter.split():
         case ["cluster_sim"]:
             return cluster_sim.run_seed
+        case ["stale_pulses"]:
+            return stale_pulses.run_seed
         case ["simulate"]:
             return lambda seed: simulate.run_seed(seed, steps=STEPS)
         case ["simulate", "clocks"]:  # nothing but clocks that are set

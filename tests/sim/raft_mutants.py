@@ -119,6 +119,7 @@ def caught_by_plan(mutant: Mutant, plan: str, seeds: int) -> int:
 _take_ready, _on_append, _on_snapshot = Raft.take_ready, Raft._on_append, Raft._on_snapshot
 _init, _settle_term, _on_vote_request, _apply_conf = Raft.__init__, Raft._settle_term, Raft._on_vote_request, Raft.apply_conf
 _append, _propose, _propose_conf = RaftLeaderState._append, RaftLeaderState.propose, RaftLeaderState.propose_conf
+_begin_pulse = RaftLeaderState.begin_pulse
 _on_heartbeat_response, _order_campaign = RaftLeaderState.on_heartbeat_response, RaftLeaderState._order_campaign
 _restored, _write = Image.restored, Image.write
 
@@ -206,6 +207,11 @@ def full_commit_in_heartbeats(self: Raft, message: Any) -> None:
     if isinstance(message, Heartbeat):
         message = msgspec.structs.replace(message, commit=self.commit)
     self._now.append(message)
+
+
+def full_commit_in_pulses(self: RaftLeaderState) -> tuple[int, list[tuple[int, int]]]:
+    number, commits = _begin_pulse(self)
+    return number, [(node, self._raft.commit) for node, _ in commits]
 
 
 def votes_twice(self: Raft, message: Any) -> None:
@@ -333,6 +339,7 @@ MUTANTS = (
         "read before own-term commit", (RaftLeaderState, "has_committed_own", property(lambda self: True)), ("reads",), 0, "new_reader", 10
     ),
     Mutant("heartbeat carries full commit index", (Raft, "send_now", full_commit_in_heartbeats), ("replication",), 10),
+    Mutant("pulse carries full commit index", (RaftLeaderState, "begin_pulse", full_commit_in_pulses), (), 12),
     Mutant("vote regardless of log", (InMemoryRaftLog, "is_up_to_date", lambda self, index, term: True), ("election",), 0, "figure_8", 10),
     Mutant("vote twice in a term", (Raft, "_on_vote_request", votes_twice), ("election",), 10),
     Mutant("older terms accepted", (Raft, "_settle_term", takes_old_terms), ("election",), 40),

@@ -27,6 +27,8 @@ from wheelsched.raft import (
     ConfChangeMode,
     Entry,
     FollowerReplicationMode,
+    Heartbeat,
+    HeartbeatResponse,
     InstallSnapshot,
     MemberChange,
     MemberChangeKind,
@@ -63,9 +65,10 @@ class Profile:
     reads: float
     campaigns: float
     clock_rates: tuple[float, ...]
+    pulses: bool = False  # the periodic heartbeats and their responses bypass `Ready`, as they do in a node
 
     @classmethod
-    def draw(cls, rng: random.Random, *, announce_commits: bool = True) -> Profile:
+    def draw(cls, rng: random.Random, *, announce_commits: bool = True, pulses: bool = False) -> Profile:
         def some(*values: float) -> float:
             return rng.choice(values) if rng.random() < 0.5 else 0.0
 
@@ -104,6 +107,7 @@ class Profile:
             reads=some(1.0, 4.0),
             campaigns=some(0.5, 2.0),
             clock_rates=tuple(rng.choice((0.5, 1.0, 1.0, 2.0)) if rng.random() < 0.3 else 1.0 for _ in ids),
+            pulses=pulses,
         )
 
 
@@ -148,6 +152,10 @@ class SimWorld(World):
         return None
 
     def deliver(self, message: AnyMessage) -> bool:
+        node = self.nodes.get(message.to)
+        if self._profile.pulses and type(message) is Heartbeat and node and node.core and node.core.accept_pulse(message):
+            self.send(node, HeartbeatResponse(message.group, message.to, message.sender, message.term, message.read_seq))
+            return True
         arrived = super().deliver(message)
         if type(message) is InstallSnapshot:
             self.reports.append((message, arrived))
@@ -160,7 +168,7 @@ class Simulation:
     def __init__(self, seed: int, *, profile: Profile | None = None, trace: bool = False) -> None:
         self.seed = seed
         self.rng = random.Random(f"schedule {seed}")
-        self.profile = profile or Profile.draw(random.Random(f"profile {seed}"), announce_commits=seed % 3 > 0)
+        self.profile = profile or Profile.draw(random.Random(f"profile {seed}"), announce_commits=seed % 3 > 0, pulses=seed % 4 == 0)
         self.world = SimWorld(random.Random(f"network {seed}"), self.profile)
         self.world.on_reads = self._on_reads
         self.invariants = Invariants(self.world)
@@ -173,6 +181,7 @@ class Simulation:
         self._highest_ack = 0
         self._paused_until: dict[int, int] = {}
         self.read_count = 0
+        self._pulses: dict[tuple[int, int], list[tuple[int, int]]] = {}  # (node, term) -> number and highest ack of each unconfirmed pulse
         conf = make_configuration(range(1, self.profile.voters + 1))
         for node_id in conf.voters:
             self._add_node(node_id, Image(conf=conf, term=1, commit=10, start_index=10, start_term=1, applied=10, applied_term=1))
@@ -266,6 +275,26 @@ class Simulation:
     def _check(self, node: Node) -> None:
         if node.core is not None:
             self.invariants.check(node, logs=self.event_count % LOG_CHECK_EVERY == 0)
+            self._check_pulses(node)
+
+    def _check_pulses(self, node: Node) -> None:
+        """Check that a leader whose pulse is confirmed has all that was acknowledged before it sent the pulse."""
+        core = node.running
+        pulses = self._pulses.get((node.node_id, core.term))
+        if pulses and core.leadership is not None and core.leadership.has_committed_own:
+            confirmed = core.leadership.confirmed_up_to(pulses[-1][0])
+            while pulses and pulses[0][0] <= confirmed:
+                acked = pulses.pop(0)[1]
+                ensure(core.commit >= acked, "pulses_prove_leadership", node=node.node_id, commit=core.commit, acked=acked)
+
+    def _tick_node(self, node: Node) -> None:
+        core = node.running
+        core.tick()
+        if self.profile.pulses and core.leadership is not None:
+            number, commits = core.leadership.begin_pulse()
+            self._pulses.setdefault((node.node_id, core.term), []).append((number, self._highest_ack))
+            for to, commit in commits:
+                self.world.send(node, Heartbeat(core.config.group, node.node_id, to, core.term, commit, number))
 
     def _running(self) -> list[Node]:
         now = self.event_count
@@ -299,7 +328,7 @@ class Simulation:
             return None
         rate = self.profile.clock_rates[node.node_id - 1]
         for _ in range(int(rate + self.rng.random())):
-            node.running.tick()
+            self._tick_node(node)
         self._check(node)
         return f"tick {node.node_id}"
 
@@ -546,7 +575,7 @@ class Simulation:
     def _round(self) -> bool:
         """Everybody ticks once and all messages arrive; whether the group is level and whole then."""
         for node in self._members():
-            node.running.tick()
+            self._tick_node(node)
         for _ in range(4):
             for node in list(self.world.nodes.values()):
                 self._run_node(node)

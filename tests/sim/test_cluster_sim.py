@@ -22,7 +22,7 @@ from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
+from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.model.keys import RAFT_META
 from wheelsched.raft import Ready
@@ -186,10 +186,8 @@ class HasNoLease(LeadershipTracker):
 class LeasesFromTheAnswer(LeadershipTracker):
     """Reckons the lease from when the answers came, not from when it asked."""
 
-    def on_read(self, member: Replica, read: ReadIndexRound, index: int) -> None:
-        late = ReadIndexRound(read.term, self._clock.mono_ms() + self._settings.election_ms, read.waiting)
-        member.rounds.pop(read, None)
-        super().on_read(member, late, index)
+    def _extend_lease(self, member: Replica, sent_at_ms: int) -> None:
+        super()._extend_lease(member, self._clock.mono_ms() + self._settings.election_ms)
 
 
 class LeadsBeforeItKnowsAll(LeadershipTracker):

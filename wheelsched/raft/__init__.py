@@ -48,6 +48,8 @@ from wheelsched.raft.messages import (
     InstallSnapshot,
     PreVoteRequest,
     PreVoteResponse,
+    Pulse,
+    PulseResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -56,6 +58,7 @@ from wheelsched.raft.messages import (
     entry_crc,
     is_sound,
     make_entry,
+    without_pulses,
 )
 from wheelsched.raft.progress import FollowerReplicationMode
 from wheelsched.raft.raft import Raft
@@ -84,6 +87,8 @@ __all__ = [
     "PersistedRaftState",
     "PreVoteRequest",
     "PreVoteResponse",
+    "Pulse",
+    "PulseResponse",
     "Raft",
     "RaftConfig",
     "RaftInvariantBroken",
@@ -105,4 +110,5 @@ __all__ = [
     "is_sound",
     "make_configuration",
     "make_entry",
+    "without_pulses",
 ]

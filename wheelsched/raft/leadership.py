@@ -69,6 +69,7 @@ class RaftLeaderState:
     __slots__ = (
         "_config",
         "_heartbeat_elapsed",
+        "_is_pulsed",
         "_quorum_elapsed",
         "_raft",
         "_snapshots_sent",
@@ -87,7 +88,7 @@ class RaftLeaderState:
         self._raft = raft
         self._config = raft.config
         self._heartbeat_elapsed = self._quorum_elapsed = self._transfer_elapsed = 0
-        self.beat_due = False
+        self.beat_due = self._is_pulsed = False
         self._snapshots_sent = 0
         self.reads = WaitingReads()
         self.transferee = 0
@@ -216,7 +217,7 @@ class RaftLeaderState:
                 self._raft.step_down()
                 return
         self._heartbeat_elapsed += 1
-        if self._heartbeat_elapsed >= self._config.heartbeat_tick:
+        if self._heartbeat_elapsed >= self._config.heartbeat_tick and not self._is_pulsed:
             self._beat()
 
     def _heard_quorum(self) -> bool:
@@ -234,13 +235,26 @@ class RaftLeaderState:
         self._heartbeat_elapsed = 0
         self.beat_due = False
         raft = self._raft
-        group, own_id, term, commit, newest = raft.config.group, raft.node_id, raft.term, raft.commit, self.reads.newest
+        for node_id, commit in self._tell_commits():
+            raft.send_now(Heartbeat(raft.config.group, raft.node_id, node_id, raft.term, commit, self.reads.newest))
+
+    def begin_pulse(self) -> tuple[int, list[tuple[int, int]]]:
+        """Begin a round of heartbeats that the driver sends itself. Return its number, and each peer with the commit index to tell it.
+
+        From then on the driver keeps the interval, and `tick` sends no heartbeats. A response to the pulse also confirms earlier reads.
+        """
+        self._is_pulsed = True
+        return self._raft.next_read_number(), self._tell_commits()
+
+    def _tell_commits(self) -> list[tuple[int, int]]:
+        own_id, commit, commits = self._raft.node_id, self._raft.commit, []
         for node_id, peer in self.peers.items():
             if node_id != own_id:
                 # Send no more than `match` as the commit index, because the peer's log may differ from the leader's after it.
                 told = min(commit, peer.match)
                 peer.sent_commit = max(peer.sent_commit, told)
-                raft.send_now(Heartbeat(group, own_id, node_id, term, told, newest))
+                commits.append((node_id, told))
+        return commits
 
     def flush(self) -> None:
         """Send one round of heartbeats for all reads that are waiting to be confirmed."""
@@ -453,12 +467,15 @@ class RaftLeaderState:
     def _answer_reads(self) -> None:
         if not self.reads.newest or not self.has_committed_own:
             return
+        if confirmed := self.confirmed_up_to(self.reads.newest):
+            self._raft.answer_reads(self.reads.take_confirmed(confirmed))
+
+    def confirmed_up_to(self, newest: int) -> int:
+        """Return the highest number of a read or pulse that a quorum has confirmed, or 0. This leader itself has confirmed `newest`."""
         raft = self._raft
         acked = {node_id: peer.read_seq for node_id, peer in self.peers.items()}
-        acked[raft.node_id] = self.reads.newest
-        confirmed = committed_index(raft.configuration.voters, raft.configuration.outgoing, acked)
-        if confirmed:
-            raft.answer_reads(self.reads.take_confirmed(confirmed))
+        acked[raft.node_id] = newest
+        return committed_index(raft.configuration.voters, raft.configuration.outgoing, acked) or 0
 
 
 def _weight(entry: Entry) -> int:

@@ -7,6 +7,7 @@ fields are only appended, with a default, so that each release can talk to the p
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final
 from zlib import crc32
@@ -139,7 +140,7 @@ class Heartbeat(Message, tag=7, frozen=True, array_like=True, gc=False):
     """The leader's periodic message, which prevents elections and confirms reads.
 
     `commit`: the commit index, limited to what the receiver is known to hold.
-    `read_seq`: the number of the newest waiting read, or 0 for none.
+    `read_seq`: the number of the pulse, or else of the newest waiting read, or 0 for none.
     """
 
     commit: int = 0
@@ -169,6 +170,30 @@ class TimeoutNow(Message, tag=10, frozen=True, array_like=True, gc=False):
     """Tells a voter to campaign at once, because the leader is transferring its leadership (thesis 3.10)."""
 
 
+class Pulse(Message, tag=11, frozen=True, array_like=True, gc=False):
+    """The heartbeats of many groups from one node to another. Only drivers exchange it, and its own group and term mean nothing.
+
+    `heartbeats`: the `group`, `term`, `commit` and `read_seq` of each `Heartbeat`.
+    """
+
+    heartbeats: list[tuple[int, int, int, int]]
+
+    def parts(self) -> list[Heartbeat]:
+        return [Heartbeat(group, self.sender, self.to, term, commit, read_seq) for group, term, commit, read_seq in self.heartbeats]
+
+
+class PulseResponse(Message, tag=12, frozen=True, array_like=True, gc=False):
+    """The responses to the heartbeats of a `Pulse`.
+
+    `responses`: the `group`, `term` and `read_seq` of each `HeartbeatResponse`.
+    """
+
+    responses: list[tuple[int, int, int]]
+
+    def parts(self) -> list[HeartbeatResponse]:
+        return [HeartbeatResponse(group, self.sender, self.to, term, read_seq) for group, term, read_seq in self.responses]
+
+
 AnyMessage = (
     VoteRequest
     | PreVoteRequest
@@ -180,9 +205,16 @@ AnyMessage = (
     | HeartbeatResponse
     | InstallSnapshot
     | TimeoutNow
+    | Pulse
+    | PulseResponse
 )
 
 _MESSAGE: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(AnyMessage)
+
+
+def without_pulses(message: AnyMessage) -> Sequence[AnyMessage]:
+    """Return the messages of single groups that mean the same as `message`."""
+    return message.parts() if isinstance(message, Pulse | PulseResponse) else (message,)
 
 
 def encode_message(message: AnyMessage) -> bytes:

@@ -162,6 +162,17 @@ class Raft:
         """Start to transfer the leadership to another voter. The attempt is abandoned after one election timeout."""
         return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
 
+    def accept_pulse(self, part: Heartbeat) -> bool:
+        """Take a pulse's heartbeat if this node already follows its sender in its term, and return True. The driver sends the response.
+
+        Otherwise change nothing and return False. The driver must then pass the heartbeat to `step`.
+        """
+        if part.term != self.term or part.sender != self.leader:
+            return False
+        self.election_elapsed = 0
+        self.commit_to(part.commit)
+        return True
+
     def forget_leader(self) -> None:
         """Treat the leader as gone, so that this follower may vote at once. The term and the election timer do not change."""
         if self.role is RaftRole.FOLLOWER:

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.harness.http import call
+from tests.harness.replicas import drop_meta_messages
 from tests.harness.socket_cluster import GROUPS, cluster_of, in_memory
 from wheelsched.cluster.membership import reconciler
 from wheelsched.cluster.routing import meta_gate
@@ -48,9 +49,8 @@ async def three_nodes(monkeypatch, update="log"):
 async def lagging(node, leader):
     """Drop the meta group's messages to `node`. After the block, write more than a short log keeps, and let the node catch up."""
     await node.leaders.catch_up()
-    enqueue = node.replicas._enqueue_message
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.replicas, "_enqueue_message", lambda replica, message: replica.group == META_GROUP or enqueue(replica, message))
+        drop_meta_messages(patch, node)
         yield
         for number in range(30):
             await call(leader, "PUT", f"/v1/queues/other-{number}", {})

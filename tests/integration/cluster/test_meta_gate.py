@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster
+from tests.harness.replicas import drop_meta_messages
 from tests.integration.cluster.test_reachability import lead, ready
 from wheelsched.cluster.routing.meta_gate import STALE
 from wheelsched.core.errors import Unauthenticated, Unavailable
@@ -42,13 +43,6 @@ async def running(tmp_path, data_voters=(1, 2, 3)):
 async def revoke(admin):
     [token] = (await admin(1, "GET", "/v1/tokens"))["tokens"]
     await admin(1, "DELETE", f"/v1/tokens/{token['token_id']}")
-
-
-def drop_meta_messages(monkeypatch, node):
-    enqueue = node.replicas._enqueue_message
-    monkeypatch.setattr(
-        node.replicas, "_enqueue_message", lambda replica, message: replica.group == META_GROUP or enqueue(replica, message)
-    )
 
 
 def terms(cluster):

@@ -43,6 +43,8 @@ from wheelsched.raft import (
     InstallSnapshot,
     PreVoteRequest,
     PreVoteResponse,
+    Pulse,
+    PulseResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -67,6 +69,8 @@ MESSAGE: st.SearchStrategy[AnyMessage] = st.one_of(
     st.builds(HeartbeatResponse, GROUP, NUMBER, NUMBER, NUMBER, NUMBER),
     st.builds(InstallSnapshot, GROUP, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, st.just(CONFIGURATION), NUMBER),
     st.builds(TimeoutNow, GROUP, NUMBER, NUMBER, NUMBER),
+    st.builds(Pulse, GROUP, NUMBER, NUMBER, NUMBER, st.lists(st.tuples(GROUP, NUMBER, NUMBER, NUMBER), max_size=3)),
+    st.builds(PulseResponse, GROUP, NUMBER, NUMBER, NUMBER, st.lists(st.tuples(GROUP, NUMBER, NUMBER), max_size=3)),
 )
 BATCH = st.lists(MESSAGE.map(lambda message: (message.group, message)), max_size=6)
 TEXT = st.text(max_size=20)

@@ -36,14 +36,15 @@ from wheelsched.raft import (
     Entry,
     EntryKind,
     FollowerReplicationMode,
-    Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
     MemberChange,
     MemberChangeKind,
+    Pulse,
     RaftConfig,
     make_configuration,
     make_entry,
+    without_pulses,
 )
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store.memory import MemoryStore
@@ -144,9 +145,9 @@ async def test_load_makes_entries_larger_not_more() -> None:
         assert replicas.entry_count - before == 2
 
 
-async def test_heartbeats_of_all_groups_to_a_peer_are_one_send(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_heartbeats_of_all_groups_to_a_peer_are_one_pulse(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ReplicaCluster(3) as cluster:
-        sent: list[tuple[int, list[type[AnyMessage]]]] = []
+        sent = []
         leader = cluster.leader
         for group in (0, 1):
             if not cluster.replicas.leads(group):
@@ -159,12 +160,12 @@ async def test_heartbeats_of_all_groups_to_a_peer_are_one_send(monkeypatch: pyte
 
         def record(sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
             if sender == leader.node_id:
-                sent.append((to, [type(message) for _, message in messages]))
+                sent.append([(type(message), [part.group for part in without_pulses(message)]) for _, message in messages])
             send(sender, to, messages)
 
         monkeypatch.setattr(cluster.network, "send", record)
         await cluster.advance(1_000)
-        assert sent and all(kinds == [Heartbeat, Heartbeat] for _, kinds in sent)
+        assert sent and all(batch == [(Pulse, [0, 1])] for batch in sent)
         assert len(sent) == 2 * 10, "one round each 100 ms, which renews the lease as well"
 
 
@@ -531,7 +532,8 @@ async def test_reads_of_a_turn_share_one_round(monkeypatch: pytest.MonkeyPatch) 
         send = cluster.network.send
 
         def record(sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-            answers.extend(to for _, message in messages if type(message) is HeartbeatResponse and message.group == GROUP)
+            parts = [part for _, message in messages for part in without_pulses(message)]
+            answers.extend(to for part in parts if type(part) is HeartbeatResponse and part.group == GROUP)
             send(sender, to, messages)
 
         ticks = replicas._tick_count

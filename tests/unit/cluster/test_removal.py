@@ -38,6 +38,7 @@ from wheelsched.raft import (
     VoteRequest,
     VoteResponse,
     make_configuration,
+    without_pulses,
 )
 from wheelsched.store import Store
 from wheelsched.store.memory import MemoryStore
@@ -102,7 +103,7 @@ class Sent:
 
         def record(sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
             if sender == node.node_id:
-                self.messages += [message for group, message in messages if group == GROUP]
+                self.messages += [part for _, message in messages for part in without_pulses(message) if part.group == GROUP]
             send(sender, to, messages)
 
         monkeypatch.setattr(cluster.network, "send", record)

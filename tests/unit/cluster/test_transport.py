@@ -60,7 +60,7 @@ from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Un
 from wheelsched.core.invariants import InvariantBroken, invariant
 from wheelsched.core.settings import NodeAddress, PeerTlsSettings, Settings, raft_id_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
+from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, HeartbeatResponse, Pulse, PulseResponse, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
 
@@ -538,6 +538,20 @@ async def test_the_highest_common_version_is_spoken() -> None:
         assert {wire.version for wire in one.transport._links} == {13}
         one.transport.send(2, beats(1, 2, 0))
         assert await two.batches.get() == (1, beats(1, 2, 0))
+
+
+async def test_only_a_peer_of_protocol_8_gets_a_pulse_in_parts() -> None:
+    one, new, old = Node(1), Node(2), Node(3, versions=(8, 8))
+
+    def pulses(to):
+        return [(0, Pulse(0, 1, to, 0, [(4, 2, 30, 7), (5, 3, 40, 8)])), (0, PulseResponse(0, 1, to, 0, [(6, 2, 9)]))]
+
+    async with running(one, new, old):
+        one.transport.send(2, pulses(2))
+        assert await new.batches.get() == (1, pulses(2))
+        one.transport.send(3, [*pulses(3), an_append(1, 3)])
+        parts = [Heartbeat(4, 1, 3, 2, 30, 7), Heartbeat(5, 1, 3, 3, 40, 8), HeartbeatResponse(6, 1, 3, 2, 9)]
+        assert await old.batches.get() == (1, [*((part.group, part) for part in parts), an_append(1, 3)])
 
 
 async def test_shared_settings_that_differ_are_told_and_do_not_separate() -> None:

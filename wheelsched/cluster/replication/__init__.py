@@ -13,6 +13,7 @@ Read `multi_raft.py` first: it has the public interface and the order of one loo
 - The path of a command: `proposals.py` and `proposal_queue.py` (batching), `log_writer.py` (write and fsync), `apply_queue.py` and
   `apply.py` (applying). `fast_path.py` selects compiled helpers.
 - The state of a group: `replica.py`, `leadership.py` (leader leases, reads and transfers) and `recovery.py` (start-up).
+- Heartbeats: `pulses.py` (one message for each peer) and `tick_timing.py` (when the node wakes).
 - Snapshots and log size: `snapshots.py` (format), `snapshot_transfer.py` (sending and receiving) and `compaction.py`.
 - Membership: `conf_change_checks.py` (which changes are allowed) and `replica_removal.py` (deleting a removed replica).
 - Support: `checksums.py` (detects replicas that diverge), `peer_outbox.py` (the interface to the transport) and `settings_and_status.py`.

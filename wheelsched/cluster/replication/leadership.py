@@ -1,7 +1,7 @@
 """Tracks when this node gains and loses leaderships and leader leases. Also confirms reads and transfers leadership.
 
-The heartbeat rounds that confirm reads also renew the lease. The leader records when it starts a round. Once a majority has responded, no
-other node can be elected until one election timeout after that start (thesis 6.4.1).
+Every round of heartbeats renews the lease, whether it is a pulse or confirms reads. The leader records when it starts a round. Once a
+majority has responded, no other node can be elected until one election timeout after that start (thesis 6.4.1).
 
 With thousands of queues, dropping and reloading a group's timers and counts takes tens of milliseconds. Doing so for all groups at once
 would stall the loop for longer than a lease, and so cause the next lapse. Two rules prevent that:
@@ -123,6 +123,7 @@ class LeadershipTracker:
             if had:
                 self._leave(replica)
             replica.lease_until_ms = replica.acts_from_index = 0
+            replica.pulses.clear()
             if led_term:
                 # Start a lease round with the first heartbeats. It is confirmed at about the time when earlier entries are applied.
                 self.ask(replica, ReadIndexRound(led_term, self._clock.mono_ms()))
@@ -198,10 +199,17 @@ class LeadershipTracker:
         replica.fail_reads(replica.not_leader())
         replica.fail_change()
 
-    def renew(self, replica: Replica, now_ms: int) -> None:
-        """Ask a majority to confirm the leadership, which renews the leader lease. The request is sent with the heartbeat due now."""
-        if replica.raft.leadership is not None:
-            self.ask(replica, ReadIndexRound(replica.raft.term, now_ms))
+    def renew(self, replica: Replica) -> None:
+        """Extend the leader lease for each pulse that a majority has confirmed by now."""
+        pulses, leadership = replica.pulses, replica.raft.leadership
+        if pulses and leadership is not None:
+            confirmed = leadership.confirmed_up_to(pulses[-1][0])
+            while pulses and pulses[0][0] <= confirmed:
+                self._extend_lease(replica, pulses.popleft()[1])
+
+    def _extend_lease(self, replica: Replica, sent_at_ms: int) -> None:
+        replica.lease_until_ms = max(replica.lease_until_ms, sent_at_ms + self._settings.lease_ms)
+        self._note_round(sent_at_ms)
 
     def count_lost(self, replica: Replica) -> None:
         """Time out the entries that this node proposed before it lost the leadership, if their outcome is still unknown.
@@ -233,8 +241,7 @@ class LeadershipTracker:
         """Extend the leader lease now that a majority has confirmed a ReadIndex round. Its reads complete once `index` is applied."""
         replica.rounds.pop(read, None)
         if read.term == replica.raft.term and replica.raft.leadership is not None:
-            replica.lease_until_ms = max(replica.lease_until_ms, read.at_ms + self._settings.lease_ms)
-            self._note_round(read.at_ms)
+            self._extend_lease(replica, read.at_ms)
         if read.waiting:
             replica.awaiting_apply.append((index, read.waiting))
             replica.settle_reads()

@@ -211,7 +211,7 @@ class RaftLogWriter:
         if ready.now:
             # A leader whose disk is stuck stops sending, or its heartbeats would keep it leader for ever (hashicorp/raft #503, etcd
             # #13527).
-            is_muted = replica.raft.leadership is not None and self._is_stalled()
+            is_muted = replica.raft.leadership is not None and self.is_stalled()
             for message in ready.now:
                 if type(message) is InstallSnapshot:
                     self._snapshots.send(replica, message)
@@ -223,7 +223,7 @@ class RaftLogWriter:
         for entry in ready.committed:
             self._committed.add(replica, entry)
 
-    def _is_stalled(self) -> bool:
+    def is_stalled(self) -> bool:
         """Return whether the current fsync has been running for an election timeout or longer."""
         started_ms = self._sync_started_ms
         return started_ms is not None and self._clock.mono_ms() - started_ms >= self._settings.election_ms
@@ -303,7 +303,7 @@ class RaftLogWriter:
             self._outbox.add(message.to, replica.group, message)
         if ready.snapshot is not None:
             self._snapshots.end(replica, installed=True)
-        # Skip the rest, for which durability changes nothing: mostly heartbeats and their responses, 640 a second for 32 groups.
+        # Skip the rest, for which durability changes nothing: mostly heartbeats and their responses.
         if ready.must_sync or ready.ballot is not None:
             self._dirty[replica] = None
             self._review(replica)

@@ -33,6 +33,7 @@ from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender, PeerOutbox, RaftMessageSender
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ProposalReplyCollector, command_bytes
+from wheelsched.cluster.replication.pulses import Pulses
 from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.replica import PendingConfChange, Replica
 from wheelsched.cluster.replication.replica_removal import REMOVAL_CHECK_MS, ReplicaRemover, is_removal_notice
@@ -40,6 +41,7 @@ from wheelsched.cluster.replication.sealing import PromotionSealedReplicas
 from wheelsched.cluster.replication.settings_and_status import FollowerReplicationStatus, LocalReplicaStatus, RaftReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.cluster.replication.standby_lag_guard import StandbyLagGuard
+from wheelsched.cluster.replication.tick_timing import alignment_delay_ms, is_next_tick_uneventful
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
@@ -59,15 +61,19 @@ from wheelsched.raft import (
     Configuration,
     Entry,
     EntryKind,
+    HeartbeatResponse,
     InstallSnapshot,
     MemberChange,
     MemberChangeKind,
     PreVoteRequest,
     PreVoteResponse,
+    Pulse,
+    PulseResponse,
     RaftRequestVerdict,
     VoteResponse,
     is_sound,
 )
+from wheelsched.runtime.clock import machine_wall_ms
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
@@ -97,6 +103,7 @@ INBOUND_MESSAGES_MAX = 20_000
 APPLY_BACKLOG_MAX = 20_000
 STOP_WAIT_MS = 2_000
 _VOTES = frozenset((PreVoteResponse, VoteResponse))
+_PULSES = frozenset((Pulse, PulseResponse))
 
 
 def _ignore(_group: int) -> None:
@@ -212,13 +219,15 @@ class MultiRaft:
         self.sealed: PromotionSealedReplicas | None = None  # set on a node that takes part, or has taken part, in a forced promotion
         self._standby_guard = StandbyLagGuard()
         self._check_ticks = max(REMOVAL_CHECK_MS // self.settings.tick_ms, 1)
-        self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
+        self._pulses = Pulses(node_id, self._replicas, self._outbox, self._step, self._touch)
+        self._inbound: deque[tuple[Replica | None, AnyMessage]] = deque()  # a pulse and its response belong to no replica
         self._idle = asyncio.Event()
         self._idle.set()
         self._saturated_until_ms = self._wave_until_ms = 0
         self._slow_disk_until_ms = self._next_proposal_ms = 0
         self._tick_due = False
         self._tick_count = 0
+        self._unseen_tick_ms: int | None = None  # when a tick is due for which the node does not wake
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
@@ -496,7 +505,11 @@ class MultiRaft:
         """
         for group, message in batch:
             replica = self._replicas.get(group)
-            if replica is None or not self._is_valid(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
+            if not self._is_valid(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
+                self.dropped_count += 1
+            elif type(message) in _PULSES:
+                self._enqueue_message(None, message)
+            elif replica is None:
                 self.dropped_count += 1
             elif type(message) is InstallSnapshot:
                 if self.sealed is None or self.sealed.admits(replica, message):
@@ -505,7 +518,7 @@ class MultiRaft:
             elif type(message) not in _VOTES or self._accepts_vote(node):
                 self._enqueue_message(replica, message)
 
-    def _enqueue_message(self, replica: Replica, message: AnyMessage) -> None:
+    def _enqueue_message(self, replica: Replica | None, message: AnyMessage) -> None:
         self._inbound.append((replica, message))
         self._wake.set()
 
@@ -728,7 +741,7 @@ class MultiRaft:
         return self._inboxes.is_empty and not self._committed.entries
 
     async def _tick(self) -> None:
-        tick_ms = self.settings.tick_ms
+        tick_ms, beat_ticks = self.settings.tick_ms, self.settings.raft.heartbeat_tick
         next_ms = self._clock.mono_ms() + tick_ms
         while True:
             await self._clock.sleep_until(next_ms)
@@ -738,9 +751,22 @@ class MultiRaft:
                 for _ in range(3):
                     await asyncio.sleep(0)
             self._check_disk_speed()
+            self._make_up_tick()
             self._tick_due = True
             self._wake.set()
             next_ms += tick_ms * (1 + late_ms // tick_ms)  # skip missed ticks, but stay on the same schedule
+            if (self._tick_count + 1) % beat_ticks == 0:
+                now_ms, replicas = self._clock.mono_ms(), self._replicas.values()
+                next_ms += alignment_delay_ms(replicas, self.settings, next_ms - tick_ms - now_ms + machine_wall_ms(self._clock))
+                is_busy = self._inboxes.busy or self._writer.written > self._writer.synced or self._standby_guard.is_on
+                if not is_busy and is_next_tick_uneventful(replicas, self.settings, now_ms):
+                    self._unseen_tick_ms, next_ms = next_ms, next_ms + tick_ms
+
+    def _make_up_tick(self) -> None:
+        """Count the tick for which the node did not wake. It must precede every later message, or a promise to a leader would end early."""
+        if self._unseen_tick_ms is not None and self._clock.mono_ms() >= self._unseen_tick_ms:
+            self._unseen_tick_ms = None
+            self._tick_groups(is_made_up=True)
 
     def _check_disk_speed(self) -> None:
         if not self._is_alone and self._store.sync_pending_ms() >= SLOW_SYNC_MS:
@@ -781,27 +807,37 @@ class MultiRaft:
     # ---- input to the Raft cores
 
     def _step_messages(self) -> None:
+        self._make_up_tick()
         until_ms = self._clock.mono_ms() + DRAIN_BUDGET_MS
         inbound = self._inbound
         for _ in range(min(len(inbound), MESSAGES_PER_ITERATION_MAX)):
             replica, message = inbound.popleft()
-            if self.sealed is not None and not self.sealed.admits(replica, message):
-                self.dropped_count += 1
-            elif replica.left is None and type(message) is not PreVoteRequest:
-                replica.raft.step(message)
-            elif (admitted := self._removal.admit(replica, message)) is not None:
-                replica.raft.step(admitted)
-            self._dirty[replica] = None
-            if type(message) is InstallSnapshot:
-                self._snapshots.settle_offer(replica)
+            if replica is not None:
+                self._step(replica, message)
+            elif type(message) is Pulse:
+                self._pulses.answer(message, self.sealed)
+            elif type(message) is PulseResponse:
+                self._pulses.on_response(message)
             if self._clock.mono_ms() >= until_ms:
                 break
 
-    def _tick_groups(self) -> None:
+    def _step(self, replica: Replica, message: AnyMessage) -> None:
+        if self.sealed is not None and not self.sealed.admits(replica, message):
+            self.dropped_count += 1
+        elif replica.left is None and type(message) is not PreVoteRequest:
+            replica.raft.step(message)
+        elif (admitted := self._removal.admit(replica, message)) is not None:
+            replica.raft.step(admitted)
+        self._dirty[replica] = None
+        if type(message) is HeartbeatResponse:
+            self._leaderships.renew(replica)
+        elif type(message) is InstallSnapshot:
+            self._snapshots.settle_offer(replica)
+
+    def _tick_groups(self, *, is_made_up: bool = False) -> None:
         now_ms = self._clock.mono_ms()
         self._tick_count += 1
-        # All groups tick together, so that their heartbeats to a peer share one send.
-        is_beat = self._tick_count % self.settings.raft.heartbeat_tick == 0
+        is_beat, led = self._tick_count % self.settings.raft.heartbeat_tick == 0, []
         sealed, is_guarded = self.sealed, self._standby_guard.is_on
         if sealed is not None:
             sealed.before_tick()
@@ -810,16 +846,27 @@ class MultiRaft:
                 continue  # it has no peer to send heartbeats to, and no lease to renew
             if is_guarded:
                 self._standby_guard.review(replica, now_ms)
-            if is_beat:
-                self._leaderships.renew(replica, now_ms)
+            role = replica.raft.role
             replica.raft.tick()
+            if is_made_up and not is_beat and replica.raft.role is role and not replica.in_log:
+                continue  # the next tick, which is at most one interval away, does the rest
             self._dirty[replica] = None
             self._leaderships.review(replica)
             self._leaderships.count_lost(replica)
+            if replica.raft.leadership is not None:
+                led.append(replica)
+        if is_beat:
+            self._send_pulses(led, now_ms)
         if self._tick_count % self._check_ticks == 0:
             self._removal.check_removals(self._replicas.values() if sealed is None else sealed.removable(), now_ms, self._is_busy)
             self._compactor.bound_logs(self._replicas.values())
             self._snapshots.review()
+
+    def _send_pulses(self, led: Sequence[Replica], now_ms: int) -> None:
+        self._pulses.send(led, now_ms, is_muted=self._writer.is_stalled())
+        for replica in led:
+            if replica.is_alone():
+                self._leaderships.renew(replica)  # it is its own majority, and needs the lease as soon as a learner becomes a voter
 
     def _is_busy(self, replica: Replica) -> bool:
         """Return whether an outgoing snapshot or an unapplied entry still needs the replica's rows."""

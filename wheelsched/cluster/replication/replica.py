@@ -131,6 +131,7 @@ class Replica(AppliedGroupState):
         "lost_ticks",
         "noted_index",
         "pending",
+        "pulses",
         "raft",
         "raised_term",
         "reads",
@@ -156,6 +157,7 @@ class Replica(AppliedGroupState):
         self.raised_term = 0  # the term in which this node last proposed to leave a format that is not served
         self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
+        self.pulses: deque[tuple[int, int]] = deque()  # the number and the time of sending of each unconfirmed pulse of this term
         self.grace_until_ms = 0  # not 0 while `leading` is kept although the lease has lapsed; see `leadership.py`
         self.works_until_ms: int | None = None  # None unless `cluster.standby_lag_max_s` applies; see `standby_lag_guard.py`
         self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term

@@ -15,7 +15,7 @@ from typing import Final
 
 from wheelsched.cluster.transport.connection import HIGH_WATER_BYTES, PeerConnection
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX, FrameKind, encode_raft_batch
-from wheelsched.raft import AnyMessage, Append
+from wheelsched.raft import AnyMessage, Append, Pulse, PulseResponse
 
 # The limits of the Raft queue for one peer. A fast link sends 32 MiB within seconds. The count bounds a flood of small messages, and is
 # what 1,000 groups produce in a quarter of a second.
@@ -212,4 +212,8 @@ def message_bytes(message: AnyMessage) -> int:
     """Estimate the encoded size of a message. The queue's accounting relies on getting the same result each time."""
     if isinstance(message, Append) and message.entries:
         return _MESSAGE_BYTES + sum([len(entry.payload) + _ENTRY_BYTES for entry in message.entries])
+    if isinstance(message, Pulse):
+        return _MESSAGE_BYTES * len(message.heartbeats)
+    if isinstance(message, PulseResponse):
+        return _MESSAGE_BYTES * len(message.responses)
     return _MESSAGE_BYTES
