@@ -350,6 +350,8 @@ async def test_two_tabs_with_two_logins_never_change_the_wrong_tenant(browser, g
             url = proxy.url
         page = await stack.enter_async_context(open_page(browser, ignore_https_errors=True))
         first, second = User(page), User(await page.context.new_page())
+        # The change below is sent before the other tab's message arrives.
+        await page.add_init_script("BroadcastChannel.prototype.addEventListener = () => {}")
         await page.goto(f"{url}/ui/#/queues")
         await first.write("Token", tokens["acme"].token, enter=True)
         await first.press("Pause mail")
@@ -410,7 +412,7 @@ async def test_typed_values_survive_an_ended_token_but_not_a_change_of_tenant(pa
     await user.follow("Queues")
     await user.follow("mail")
     await expect(page.get_by_label("Running at once", exact=True)).to_have_value("")
-    assert "tenant=" not in page.url
+    assert page.url.endswith("?tenant=beta")
 
 
 async def test_the_next_user_of_a_tab_does_not_inherit_its_tenant(page, guarded):
@@ -423,7 +425,8 @@ async def test_the_next_user_of_a_tab_does_not_inherit_its_tenant(page, guarded)
     await user.write("Token", limited.token, enter=True)
     await user.sees("bob · beta", "Problems first")
     await user.follow("Schedules")
-    await user.sees("Your token is restricted to the queues mail. Open one of them")
+    await user.sees("No schedules found")
+    assert page.url.endswith("#/schedules?tenant=beta&queue=mail")
 
 
 # --- confirming --------------------------------------------------------------------------------------------------------------------

@@ -180,7 +180,7 @@ async def test_a_search_runs_once_starts_with_two_days_and_offers_to_go_on(page,
     await ask_now(page)
     await user.follow("Search older jobs too")
     await user.sees("1 match.")
-    assert sum(url.endswith("/session") for url in requests) == 1  # each search begins with this request
+    assert sum("payload=ada" in url and "order=desc" in url for url in requests) == 1  # each search begins with this request
 
 
 async def test_a_slow_list_suggests_a_narrower_filter(page, node):

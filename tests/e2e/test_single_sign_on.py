@@ -130,6 +130,13 @@ async def test_people_get_the_rights_of_their_group_and_the_audit_log_names_them
         await page.context.clear_cookies()
         await ask_now(page)
         await user.sees("Reload the page to sign on again.")
+        assert "Paused by" not in await page.content()
+
+        provider.person = {"email": "bob@example.org", "groups": ["acme"]}
+        await (await page.context.new_page()).goto(f"{url}/ui/")
+        await page.evaluate("dispatchEvent(new Event('focus'))")
+        await user.press("Continue as bob@example.org via sso-viewers · acme")
+        await user.sees("Paused by ada@example.org")
 
 
 async def test_each_team_sees_only_its_tenant_and_others_see_nothing(site):

@@ -13,7 +13,9 @@ const RETRY_S = [4, 8, 16, 30];
 
 export const state = {
   session: undefined, // the answer of GET /v1/session; null: nobody is logged in
-  isLocked: false, // the browser's login is no longer `session`: the page is hidden, with what was typed, until somebody logs in
+  isLocked: false, // the browser's login is no longer `session`, so nothing that it has read is drawn until somebody logs in
+  trouble: [], // what keeps jobs from starting in the whole cluster: "held" and "no-leader"
+  typed: new Map(), // what was in the forms when a login ended, for `draft.js`
   unsettled: new Map(), // the changes whose outcome is not known yet, for `draft.js`
   now: null, // the node's clock at its last answer, in ms: ages are never measured by the browser's
   isSilent: false, // the last call got no answer
@@ -64,13 +66,35 @@ const ownTenant = (session = state.session) => (session?.auth === "token" ? sess
 
 export const shownTenant = (session = state.session) => ownTenant(session) ?? address().query.get("tenant") ?? "default";
 
-/** The link to a page, in the tenant that is being looked at. */
-export const href = (path, query) => `#/${path}${queryString({ tenant: !ownTenant() && address().query.get("tenant"), ...query })}`;
+// A token that is restricted to some queues can read these lists only for one queue at a time.
+const LISTS_BY_QUEUE = ["jobs", "schedules", "dead-letters"];
+
+/** The link to a page, in the tenant that is being looked at. It names that tenant, so that it shows the same to anybody who is sent it. */
+export function href(path, query) {
+  const queue = query?.queue?.length ? query.queue : LISTS_BY_QUEUE.includes(path) && state.session?.queues?.find((name) => !name.endsWith("*"));
+  return `#/${path}${queryString({ tenant: ownTenant() ?? address().query.get("tenant"), ...query, queue })}`;
+}
+
+/** Adds the token's tenant to an address that lacks one. */
+export function nameTenant() {
+  if (!ownTenant() || address().query.has("tenant")) return;
+  history.replaceState(null, "", `${location.hash || "#/"}${location.hash.includes("?") ? "&" : "?"}tenant=${ownTenant()}`);
+}
 
 export const hasScope = (needed) => state.session?.scopes.some((scope) => scope === needed || scope === "admin");
 
 /** Whether the session may see every tenant. */
 export const seesCluster = () => state.session.auth === "none" || !(state.session.tenant || state.session.queues);
+
+/** Whether the session may read the pages of a section. */
+export function mayOpen(section) {
+  if (!hasScope("read")) return false;
+  if (["tenants", "cluster"].includes(section)) return seesCluster();
+  return !(state.session.queues && ["", "overview", "callbacks", "forecast"].includes(section));
+}
+
+/** Whether an overview leaves out the jobs of some groups. */
+export const isUncounted = ({ trouble }) => trouble.some(({ code }) => ["no-leader", "incomplete"].includes(code));
 
 /** Whether the pages that can cover all tenants do so: with a cluster token, until a tenant is chosen. */
 export const showsCluster = () => state.session.auth === "token" && seesCluster() && !address().query.get("tenant");
@@ -100,13 +124,40 @@ export function currentIdentity() {
   return { session, caller, tenant: address().query.get("tenant") };
 }
 
-/** Continues as `session`. The page and what was typed into it stay, unless they belong to another tenant. */
+/** Returns a text that is the same for two sessions if they have the same name and may read the same. */
+export const loginOf = (session) => session && JSON.stringify([session.tenant, session.name, session.scopes, session.queues]);
+
+/** Returns whether the tab is still logged in as `session`, so that it may show what that login has read. */
+export const isLoggedIn = (session) => !state.isLocked && loginOf(session) === loginOf(state.session);
+
+const lock = (changes) => update({ isLocked: true, announcement: null, ...changes });
+
+/** Carries the new `loginOf`, or null after a logout. A tab in the background makes no request, so it would not notice either. */
+export const logins = new BroadcastChannel(`logins at ${API}`);
+logins.addEventListener("message", ({ data: login }) => {
+  const usesCookie = state.session?.auth === "token" && !state.session.user;
+  if (usesCookie && login !== loginOf(state.session)) lock(login ? {} : { dialog: null });
+});
+
+/** Reads the cluster's trouble, and notices another login even if its token has the same name. */
+export async function checkSession(get) {
+  const before = state.session;
+  const session = await get("session");
+  const { trouble = [] } = session;
+  if (before !== state.session) return;
+  if (loginOf(session) !== loginOf(before)) lock();
+  else if (String(trouble) !== String(state.trouble)) update({ trouble });
+}
+
+/** Continues as `session`. What was typed stays unless it belongs to another tenant, and a dialog reopens only for the login that opened it. */
 export function enter(session) {
+  const isOtherLogin = loginOf(session) !== loginOf(state.session);
   const before = state.session ? shownTenant() : address().query.get("tenant");
   const isOtherTenant = before && before !== shownTenant(session);
   // The overview is closed to a token that is good for some queues alone.
   if (isOtherTenant || (session.queues && !address().section)) location.replace(session.queues ? "#/queues" : "#/");
-  update({ session, isLocked: false, ...(isOtherTenant && { dialog: null }), revision: state.revision + 1 });
+  if (isOtherTenant) state.typed.clear();
+  update({ session, trouble: session.trouble ?? [], isLocked: false, ...(isOtherLogin && { dialog: null }), revision: state.revision + 1 });
 }
 
 // --- calls
@@ -172,10 +223,14 @@ async function call(method, path, { body, signal, deadline, headers: extra, iden
   }
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
+  // A proxy that signs people on responds with 403 if somebody without access has taken the previous person's place.
+  const isSignedOut = !isProblem && (response?.status === 401 || (response?.status === 403 && path === "session"));
+  if (isSignedOut && session && session === state.session) lock();
   if (response?.status === 401 && !isProblem) {
     throw Object.assign(new Error("The proxy no longer knows who you are. Reload the page to sign on again. To keep what you have typed, do that in another tab."), {
       title: "Signed out",
       status: 401,
+      isFromProxy: true,
     });
   }
   if (!response?.ok && !isProblem) {
@@ -188,11 +243,15 @@ async function call(method, path, { body, signal, deadline, headers: extra, iden
   if (response.ok) return response;
 
   const problem = await response.json();
-  if (response.status === 401 && session === state.session) update(session ? { isLocked: true } : { session: null });
+  if (response.status === 401 && session === state.session) {
+    if (session) lock();
+    else update({ session: null });
+  }
   // The node's remedy for a list of the whole tenant is a parameter of the API.
   const isWholeList = method === "GET" && !path.includes("/") && !/[?&]queue=/.test(path);
   if (response.status === 403 && isWholeList && session?.queues && hasScope("read")) {
-    problem.detail = `Your token is restricted to the queues ${session.queues.join(", ")}. Open one of them, or choose it in the Queue filter.`;
+    const remedy = LISTS_BY_QUEUE.includes(address().section) ? "Choose one in the Queue filter." : "This list covers more than those.";
+    problem.detail = `Your token is restricted to the queues ${session.queues.join(", ")}. ${remedy}`;
   }
   throw Object.assign(new Error(problem.detail), problem);
 }
@@ -225,8 +284,8 @@ async function parse(response) {
 
 /**
  * Calls `load(get)` now, whenever the address changes, and every so many seconds (a number, or a function of the data) while the tab is
- * visible. Returns { data, error, at, newest }: after an error the last data stays, with the instant `at` which it came. While `hold` is
- * set or a dialog is open, `data` stands still and only `newest` moves. With `once`, a costly load is not repeated by itself.
+ * visible. Returns { data, error, at, newest }: after an error other than 403 the last data stays, with the instant `at` which it came.
+ * While `hold` is set or a dialog is open, `data` stands still and only `newest` moves. With `once`, a costly load is not repeated by itself.
  * What was loaded for another address is never returned, so it can be neither mistaken for the new list nor selected.
  */
 export function usePoll(load, seconds, { hold = false, once = false } = {}) {
@@ -247,7 +306,7 @@ export function usePoll(load, seconds, { hold = false, once = false } = {}) {
       isAsking = true;
       const outcome = await load((path, query) => get(path, query, signal)).then(
         (data) => ({ data, at: state.now, error: null }),
-        (error) => ({ error }),
+        (error) => ({ error, ...(error.status === 403 && { data: undefined }) }),
       );
       isAsking = false;
       if (signal.aborted) return;
@@ -268,6 +327,6 @@ export function usePoll(load, seconds, { hold = false, once = false } = {}) {
   }, [hash, state.revision]);
 
   const shown = useRef();
-  if (shown.current === undefined || result !== latest || !(hold || state.dialog)) shown.current = result.data;
+  if (shown.current === undefined || result !== latest || !result.data || !(hold || state.dialog)) shown.current = result.data;
   return { ...result, data: shown.current, newest: result.data };
 }

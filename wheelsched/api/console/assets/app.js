@@ -2,9 +2,13 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, enter, href, openDialog, prefer, seesCluster, shownTenant, showsCluster, state, update, usePoll } from "./api.js";
+import { address, checkSession, enter, href, mayOpen, nameTenant, openDialog, prefer } from "./api.js";
+import { seesCluster, showsCluster, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
+// These are not loaded on demand, because they must open while the node is down.
+import Login from "./pages/login.js";
+import { Settings } from "./settings.js";
 
 // `list` and `one` are modules in pages/: of #/path and of #/path/name. `letter` follows `g` on the keyboard.
 const SECTIONS = [
@@ -20,24 +24,29 @@ const SECTIONS = [
   { path: "tenants", title: "Tenants", letter: "n", list: "tenants" },
   { path: "cluster", title: "Cluster", letter: "c", list: "cluster" },
 ];
-const ROUTES = [...SECTIONS, { path: "overview", list: "overview" }, { path: "search", list: "search" }];
+export const ROUTES = [...SECTIONS, { path: "overview", list: "overview" }, { path: "search", list: "search" }];
 const CLUSTER_WIDE = ["", "overview", "tenants", "forecast", "cluster"];
-const sections = () => SECTIONS.filter(({ path }) => path !== "tenants" || seesCluster());
+const sections = () => SECTIONS.filter(({ path }) => mayOpen(path));
+const SESSION_POLL_S = 3;
+const TROUBLE = {
+  held: () => html`<strong>The cluster is on hold, so no jobs start.</strong> An administrator checks the restored data, and then runs <code>wheelsched cluster release</code>.`,
+  "no-leader": () => html`<strong>Some groups have no leader.</strong> Their jobs cannot start or be counted until a majority of their nodes is reachable.`,
+};
 
 function App() {
   const { session, isLocked, dialog, announcement } = state;
+  const isIn = session && !isLocked;
   return html`
     <button class="skip" onClick=${() => document.querySelector("h1")?.focus()}>Skip to the page</button>
     <header>
-      <a class="brand" href=${href("")}>
+      <a class="brand" href=${href(session?.queues ? "queues" : "")}>
         <svg viewBox="0 0 24 24" aria-hidden="true"><circle cx="12" cy="12" r="10" /><path d="M12 7v5l3 2" /></svg>
         wheelsched
       </a>
-      ${session && !isLocked && html`<${Navigation} /><${Tools} />`}
+      ${isIn && html`<${Navigation} /><${Tools} />`}
     </header>
-    <main class="stack" hidden=${isLocked}>${session && html`<${Scope} />`}<${Router} /></main>
-    ${isLocked && html`<main class="stack"><${LazyPage} module="login" /></main>`}
-    ${dialog}
+    <main class="stack">${isIn && html`<${Scope} /><${ClusterTrouble} />`}<${Router} /></main>
+    ${isIn && dialog}
     <div class="announcement" role="status">${announcement && html`<p key=${announcement}>${announcement.text}</p>`}</div>
   `;
 }
@@ -53,6 +62,12 @@ function Scope() {
   const tenant = query.get("tenant") || (showsCluster() && !CLUSTER_WIDE.includes(section) && "default");
   if (!tenant || !seesCluster() || ["tenants", "cluster"].includes(section)) return null;
   return html`<div class="row"><a href="#/tenants">All tenants</a> / <strong>${tenant}</strong></div>`;
+}
+
+/** Says on every page why no job starts. Any token can read this. */
+function ClusterTrouble() {
+  usePoll(checkSession, SESSION_POLL_S);
+  return state.trouble.map((code) => code in TROUBLE && html`<p class="notice warn">${TROUBLE[code]()}</p>`);
 }
 
 function Tools() {
@@ -83,8 +98,7 @@ async function search(values, form) {
   location.assign(await searchTarget(text));
 }
 
-async function openSettings() {
-  const { Settings } = await import("./settings.js");
+function openSettings() {
   openDialog(html`<${Settings} sections=${sections()} />`);
 }
 
@@ -92,11 +106,12 @@ async function openSettings() {
 
 function Router() {
   if (state.session === undefined) return html`<${AwaitSession} then=${enter} />`;
-  if (state.session === null) return html`<${LazyPage} key="login" module="login" />`;
+  // This replaces the page, and so discards all that the page has read.
+  if (state.session === null || state.isLocked) return html`<${Login} />`;
   const { section, name, query } = address();
   const module = ROUTES.find(({ path }) => path === section)?.[name ? "one" : "list"];
   if (!module) return html`<${Page} title="No such page"><${Empty} title="This address does not exist">Choose a page above.<//><//>`;
-  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")} ${shownTenant()} ${showsCluster()}" module=${module} name=${name} query=${query} />`;
+  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")}" module=${module} name=${name} query=${query} />`;
 }
 
 function AwaitSession({ then }) {
@@ -152,6 +167,7 @@ function moveInList(step) {
 // --- start
 
 function draw() {
+  nameTenant();
   document.documentElement.dataset.theme = state.theme;
   render(html`<${App} />`, document.getElementById("app"));
 }

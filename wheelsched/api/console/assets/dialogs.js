@@ -1,7 +1,7 @@
 // Shows an action of `draft.js` as a button with a dialog, or as a form on a page. `openDialog` shows one dialog at a time.
 
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
-import { announce, href, openDialog, refresh, state } from "./api.js";
+import { announce, href, isLoggedIn, openDialog, refresh, state } from "./api.js";
 import { Draft } from "./draft.js";
 import { Button, Checkbox, Field, Problem, html, submitting } from "./parts.js";
 
@@ -25,13 +25,13 @@ export function closeDialog() {
   openDialog(null);
 }
 
-/** A modal dialog. While the user has to log in again it is hidden, and keeps its contents. */
+/** A modal dialog. */
 export function Dialog({ title, children }) {
   const element = useRef();
   useRedraw();
-  useLayoutEffect(() => (state.isLocked ? element.current.close() : element.current.showModal()), [state.isLocked]);
+  useLayoutEffect(() => element.current.showModal(), []);
   // For Escape. After `closeDialog` the event comes too, when the next dialog may be open already.
-  const onClose = ({ target }) => target.isConnected && !target.open && !state.isLocked && openDialog(null);
+  const onClose = ({ target }) => target.isConnected && !target.open && openDialog(null);
   return html`
     <dialog ref=${element} aria-labelledby="dialog-title" onClose=${onClose}>
       <div class="stack"><h2 id="dialog-title">${title}</h2>${children}</div>
@@ -47,7 +47,8 @@ export function ActionButton({ action, subject = {}, ...rest }) {
   const [isBusy, setBusy] = useState(false);
   async function start() {
     const { hash } = location;
-    const open = (dialog) => location.hash === hash && openDialog(dialog);
+    const { session } = state;
+    const open = (dialog) => location.hash === hash && isLoggedIn(session) && openDialog(dialog);
     try {
       const draft = new Draft(action, action.load ? await action.load(subject) : subject);
       await (action.isImmediate ? run(draft) : open(dialogOf(draft)));
@@ -87,9 +88,17 @@ async function run(draft) {
   const { failures, action } = draft;
   // The dialog of this draft, or the one that has its button. A dialog behind a form on the page is waiting for a login.
   const dialog = state.isLocked ? null : state.dialog;
+  const { session } = state;
   const result = await draft.submit();
   const isHere = location.hash === hash && state.dialog === dialog;
-  if (result) {
+  if (action.needs && !isLoggedIn(session)) {
+    // The outcome names what the ended login has read, so it is not shown.
+    if (result) {
+      state.typed.clear();
+      if (dialog && state.dialog === dialog) closeDialog();
+      announce("The last change was made before its login ended.");
+    }
+  } else if (result) {
     announce(result.text);
     if (isHere && dialog) closeDialog();
     if (isHere && result.next) location.assign(href(result.next));
@@ -108,7 +117,11 @@ function Form({ draft, Buttons }) {
   useLayoutEffect(() => {
     draft.onChange = redraw;
     shown.add(draft);
-    return () => shown.delete(draft);
+    draft.takeTyped();
+    return () => {
+      shown.delete(draft);
+      if (state.isLocked) draft.keepTyped();
+    };
   }, [draft]);
   usePreview(draft);
   useLayoutEffect(() => {
@@ -172,12 +185,14 @@ function Warning({ draft }) {
 }
 
 function usePreview(draft) {
-  const isWaitingForLogin = state.isLocked && !draft.preview;
+  // A dialog that reopens after a login keeps its preview, which may be a bulk action that has begun.
+  const round = useMemo(() => (draft.preview ? draft.previewRound : null), [draft]);
+  const isReopened = round === draft.previewRound;
   useEffect(() => {
-    if (!draft.action.preview || isWaitingForLogin) return;
+    if (!draft.action.preview || isReopened) return;
     const timer = setTimeout(() => draft.loadPreview(), draft.previewRound && PREVIEW_DELAY_MS);
     return () => clearTimeout(timer);
-  }, [draft, draft.previewRound, isWaitingForLogin]);
+  }, [draft, draft.previewRound]);
 }
 
 function DraftField({ draft, name, field, text }) {

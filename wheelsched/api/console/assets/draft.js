@@ -1,6 +1,6 @@
 // What an action is, and the one state from which its form's fields, its preview and its request all come. `dialogs.js` shows that state.
 
-import { currentIdentity, shownTenant, state } from "./api.js";
+import { address, currentIdentity, hasScope, shownTenant, state } from "./api.js";
 import { Change, mayHaveApplied } from "./changes.js";
 import { inFormWords } from "./field-errors.js";
 
@@ -64,6 +64,7 @@ export class Draft {
   #confirmed; // the values whose warning the user has confirmed
   #isRejected = false; // whether the errors come from submitting, in which case no preview may replace them
   #id;
+  #place; // identifies the form in `state.typed`
   #tenant = currentIdentity().tenant;
 
   constructor(action, subject) {
@@ -108,6 +109,25 @@ export class Draft {
 
   confirm() {
     this.#confirmed = this.warning.values;
+  }
+
+  /** Keeps what was typed, but nothing that was read, for the same form under the next login. A login's own form needs no scope, and keeps nothing. */
+  keepTyped() {
+    if (this.action.needs && Object.keys(this.edits).length) state.typed.set(this.#place, { edits: this.edits, seen: this.#seen });
+  }
+
+  /** Takes over what was typed into the same form before a login ended, if this login may send it. */
+  takeTyped() {
+    const { section, name } = address();
+    const { title, needs } = this.action;
+    this.#place = JSON.stringify([shownTenant(), section, name, this.action.name, typeof title === "function" ? title(this.subject) : title]);
+    const typed = hasScope(needs) && state.typed.get(this.#place);
+    if (!typed) return;
+    state.typed.delete(this.#place);
+    if (typed.edits === this.edits) return; // its own dialog has reopened
+    this.#seen = typed.seen;
+    const notice = Object.assign(new Error("This form has what was typed before then. Check it, and send it."), { title: "A login has ended" });
+    this.set({ edits: typed.edits, error: notice });
   }
 
   set(changes) {

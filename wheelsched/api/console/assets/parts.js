@@ -3,7 +3,7 @@
 import { h, options } from "./vendor/preact.js";
 import { useLayoutEffect, useRef } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { address, announce, hasScope, href, hrefWith, update } from "./api.js";
+import { address, announce, hasScope, href, hrefWith, state, update } from "./api.js";
 import { NONE, fromInput, printable, time, toInput } from "./format.js";
 
 // `this[0] = 3` switches off the cache of htm: elements that it reuses would not follow the shared state.
@@ -102,6 +102,12 @@ export function Loaded({ poll: { data, error, at }, children }) {
     ${!data && !error && html`<div class="skeleton" aria-busy="true" />`}
     ${data && html`<div class=${error ? "stack stale" : "stack"}>${children(data)}</div>`}
   `;
+}
+
+/** Like `Loaded`, for a list that the node makes from whichever leaders respond. Without some of them, its figures would be too low. */
+export function LoadedFromLeaders({ what, ...rest }) {
+  if (!state.trouble.includes("no-leader")) return html`<${Loaded} ...${rest} />`;
+  return html`<${Empty} title="The ${what} are unknown">They are shown again when every group has a leader.<//>`;
 }
 
 export function Problem({ error, children }) {

@@ -1,6 +1,6 @@
 // The dialog behind `?`: who is logged in, the theme, the shortcuts.
 
-import { prefer, state, update } from "./api.js";
+import { logins, prefer, state, update } from "./api.js";
 import { ActionButton, Dialog, DialogButtons } from "./dialogs.js";
 import { defineAction } from "./draft.js";
 import { LOCAL_ZONE, time } from "./format.js";
@@ -10,11 +10,13 @@ const LOG_OUT = defineAction("log-out", {
   isImmediate: true,
   title: "Log out",
   verb: "Log out",
+  body: () => html`<p>Only a node can end a login. Until one responds, this browser stays logged in, unless you delete its cookies for this site.</p>`,
   async submit(_, { send }) {
     // A 401 means that this tab's login has ended already.
     await send("DELETE", "session").catch((error) => error.status === 401 || Promise.reject(error));
+    logins.postMessage(null);
     location.replace("#/"); // the next user may not see this tenant
-    update({ session: null, isLocked: false, dialog: null, unsettled: new Map() });
+    update({ session: null, isLocked: false, dialog: null, unsettled: new Map(), typed: new Map() });
     return "Logged out.";
   },
 });

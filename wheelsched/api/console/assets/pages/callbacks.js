@@ -3,7 +3,7 @@
 import { pick, usePoll } from "../api.js";
 import { ResetBreakerButton } from "../cluster-actions.js";
 import { NONE, count, duration, number, relative } from "../format.js";
-import { Badge, Card, Filter, Loaded, Page, Pager, Table, Time, html } from "../parts.js";
+import { Badge, Card, Filter, LoadedFromLeaders, Page, Pager, Table, Time, html } from "../parts.js";
 
 const PAGE_SIZE = 50;
 const BEHIND_AFTER_S = 60;
@@ -90,5 +90,5 @@ function Listing({ title, poll, member, none, cursor, ...table }) {
     <//>
     <${Pager} next=${page.next_cursor} name=${cursor} />
   `;
-  return html`<${Loaded} poll=${poll}>${body}<//>`;
+  return html`<${LoadedFromLeaders} what=${title.toLowerCase()} poll=${poll}>${body}<//>`;
 }

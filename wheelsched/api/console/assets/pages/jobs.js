@@ -1,7 +1,7 @@
 // Jobs by status and by the filters of GET /v1/jobs, and what can be done to many at once.
 
 import { useEffect, useState } from "../vendor/hooks.js";
-import { href, hrefWith, pick, state, usePoll } from "../api.js";
+import { href, hrefWith, isUncounted, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
 import { NONE, number, relative, sum, time } from "../format.js";
@@ -158,8 +158,9 @@ async function loadCounts(get, query) {
     const { depth, is_loading } = await get(`queues/${encodeURIComponent(query.get("queue"))}`);
     return is_loading ? null : TABS.map(({ statuses }) => sum(statuses.flatMap((status) => Object.values(depth[status] ?? {}))));
   }
-  const { jobs, finished, is_loading } = await get("overview");
-  return is_loading ? null : TABS.map(({ total }) => jobs[total] ?? finished[total]);
+  const overview = await get("overview");
+  const { jobs, finished, is_loading } = overview;
+  return is_loading || isUncounted(overview) ? null : TABS.map(({ total }) => jobs[total] ?? finished[total]);
 }
 
 async function load(get, query, order) {

@@ -1,7 +1,7 @@
 // What needs a look, the sums, and the last hour.
 
 import { useState } from "../vendor/hooks.js";
-import { curl, href, showsCluster, usePoll } from "../api.js";
+import { curl, href, isUncounted, mayOpen, showsCluster, usePoll } from "../api.js";
 import { Charts, instantOf } from "../charts.js";
 import { NONE, count, countedPeriod, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
 import { Badge, Card, Empty, Facts, Loaded, Page, Time, html, queueName } from "../parts.js";
@@ -38,7 +38,8 @@ async function load(get) {
 
 function verdict({ isNew, trouble, trouble_count, jobs, is_loading }) {
   if (isNew) return "No jobs yet";
-  const findings = [trouble.length && count(trouble_count ?? trouble.length, "problem"), jobs.dead && count(jobs.dead, "dead letter")];
+  const dead = !isUncounted({ trouble }) && jobs.dead;
+  const findings = [trouble.length && count(trouble_count ?? trouble.length, "problem"), dead && count(dead, "dead letter")];
   return findings.filter(Boolean).join(" and ") || (is_loading ? "Loading the backlog" : "All on time");
 }
 
@@ -70,6 +71,7 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, dead_q
   const link = (status, value) => html`<a href=${target("jobs", { status })}>${number(value)}</a>`;
   // Without the last step, which is not over yet.
   const lastMinute = history?.started.slice(-7, -1).filter((value) => value !== null) ?? [];
+  const troubles = trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`;
   const figures = {
     "Longest wait": duration(oldest_ready_age_s),
     "99% start within": duration(lateness.precise?.p99_s),
@@ -80,11 +82,14 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, dead_q
     Scheduled: link("SCHEDULED", jobs.scheduled),
     Dead: html`<a href=${target("dead-letters")}>${number(jobs.dead)}</a>`,
   };
+  if (isUncounted({ trouble })) {
+    return html`${troubles}<${Facts} look="figures" of=${Object.fromEntries(Object.keys(figures).map((title) => [title, "unknown"]))} />`;
+  }
   // A queue in which jobs have died lately is among the problems, which may therefore name them all.
   const dying = trouble.filter(({ code }) => code === "dying").map(queueName);
   const namesAllDead = sum(dead_queues.filter((one) => dying.includes(queueName(one))).map((one) => one.jobs)) >= jobs.dead;
   return html`
-    ${trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`}
+    ${troubles}
     ${!namesAllDead && html`<${DeadLetters} jobs=${jobs.dead} queues=${dead_queues} link=${target("dead-letters")} />`}
     ${is_loading && html`<p role="status">The backlog is still being loaded, so some due jobs count as scheduled.</p>`}
     <${Facts} look="figures" of=${figures} />
@@ -140,7 +145,7 @@ function Trouble({ code, severity, tenant, queue, since, detail, count: jobs, jo
       <span><${Badge} tone=${tone}>${spaced(code)}<//></span>
       <p>${detail}${code === "dying" && jobs > 1 && html` <span class="muted">(their errors may differ)</span>`}</p>
       <span class="muted">since <${Time} at=${since} /> (${relative(since)})</span>
-      <a href=${target}>${action} →</a>
+      ${target && html`<a href=${target}>${action} →</a>`}
     </li>
   `;
 }
@@ -150,7 +155,7 @@ function remedy(code, tenant, queue, jobId) {
   if (jobId) return [href(`jobs/${jobId}`, scope), "Open blocking job"];
   if (code === "at-quota") return [href("tenants", { search: tenant }), "View usage"];
   if (code === "callback-failing") return [href("callbacks", scope), "Open callbacks"];
-  if (!queue) return [href("cluster"), "Open cluster"];
+  if (!queue) return mayOpen("cluster") ? [href("cluster"), "Open cluster"] : [];
   if (code === "dying") return [href("dead-letters", { ...scope, queue }), "View dead letters"];
   return [href(`queues/${queue}`, scope), "Open queue"];
 }

@@ -1,6 +1,6 @@
 // One queue: how it stands, its last hour, what helps, and its settings.
 
-import { href, usePoll } from "../api.js";
+import { href, mayOpen, usePoll } from "../api.js";
 import { Charts } from "../charts.js";
 import { EnqueueButton } from "../enqueue.js";
 import { Card, Facts, Loaded, Page, html } from "../parts.js";
@@ -19,7 +19,7 @@ const ADVICE = {
 
 /** Says what a queue's backlog waits for. A failing host is named even before its callbacks are late. */
 function backlogAdvice({ late_for, failing_target }) {
-  const targets = html`<a href=${href("callbacks", failing_target && { state: "unhealthy" })}>View callback targets →</a>`;
+  const targets = mayOpen("callbacks") && html`<a href=${href("callbacks", failing_target && { state: "unhealthy" })}>View callback targets →</a>`;
   return [
     late_for === "workers" && "Workers are polling, but cannot keep up. Add more.",
     failing_target && html`Callbacks to <code>${failing_target}</code> are failing, so its jobs wait for it to recover. ${targets}`,

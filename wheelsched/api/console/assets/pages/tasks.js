@@ -3,7 +3,7 @@
 import { href, pick, usePoll } from "../api.js";
 import { EnqueueButton } from "../enqueue.js";
 import { NONE, countedPeriod, duration, number, relative } from "../format.js";
-import { Empty, Filter, Loaded, Page, Pager, QueueLink, Table, TaskLink, html } from "../parts.js";
+import { Empty, Filter, LoadedFromLeaders, Page, Pager, QueueLink, Table, TaskLink, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 // The node lists tasks by name, so the other orders apply within a page. This size holds all that one node tracks for a tenant.
@@ -53,7 +53,7 @@ export default function Tasks({ query }) {
   const note = poll.data && `Attempts ${countedPeriod(poll.data.counted_since)}, and how long they took.`;
   return html`
     <${Page} title="Tasks" note=${note} actions=${actions}>
-      <${Loaded} poll=${poll}>${(page) => list(page, weight)}<//>
+      <${LoadedFromLeaders} what="attempts" poll=${poll}>${(page) => list(page, weight)}<//>
     <//>
   `;
 }

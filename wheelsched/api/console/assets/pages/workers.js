@@ -2,7 +2,7 @@
 
 import { href, pick, state, usePoll } from "../api.js";
 import { NONE, number, relative, secondsBetween, sum } from "../format.js";
-import { Badge, Empty, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
+import { Badge, Empty, LoadedFromLeaders, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
 
 const QUEUES_SHOWN = 8;
 // An idle worker starts a new long poll at least once a minute.
@@ -52,7 +52,7 @@ export default function Workers({ query }) {
   const note = `Named workers that asked for jobs${queue ? ` of ${queue}` : ""} in the last 10 minutes, or are running one.`;
   return html`
     <${Page} title="Workers" note=${note} actions=${actions}>
-      <${Loaded} poll=${poll}>${list}<//>
+      <${LoadedFromLeaders} what="workers" poll=${poll}>${list}<//>
     <//>
   `;
 }
