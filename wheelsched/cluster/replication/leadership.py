@@ -114,7 +114,8 @@ class LeadershipTracker:
         raft = replica.raft
         if raft.leader and raft.leader != replica.timeouts.last_leader:
             replica.timeouts.last_leader = raft.leader
-            raft.redraw_timeout()  # the bands depend on the leader, so two voters that drew before they knew it may share one
+            if raft.leadership is None:
+                raft.redraw_timeout()  # the bands depend on the leader, so two voters that drew before they knew it may share one
         if replica.transferring and not (raft.leadership is not None and raft.leadership.transferee):
             self._end_transfer(replica)
         led_term = raft.term if raft.leadership is not None else 0
