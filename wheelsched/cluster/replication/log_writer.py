@@ -102,15 +102,17 @@ class RaftLogWriter:
 
     def commit_alone(self) -> None:
         """Write a single node's new entries, apply them and make them durable. Do nothing unless that will be quick."""
+        if self.written != self.synced or self._committed.entries or self._directory_format < NEWEST_FORMAT:
+            return
+        if not self._store.can_sync_quickly(0):
+            return
         taken, size = [], 0
         for replica in self._dirty:
             if replica.raft.has_only_new_entries():
                 assert replica.raft.leadership is not None
                 taken.append(replica)
                 size += replica.raft.leadership.uncommitted_bytes
-        if not taken or self.written != self.synced or self._committed.entries or self._directory_format < NEWEST_FORMAT:
-            return
-        if not self._store.can_sync_quickly(size):
+        if not taken or not self._store.can_sync_quickly(size):
             return
         puts: Puts = {RAFT_META: {}, RAFT_LOG: {}}
         for replica in taken:
