@@ -196,4 +196,4 @@ async def test_dead_letters_are_on_the_overview_a_day_after_a_restart_and_a_fail
         user = User(page)
         await user.sees("12 dead letters", "12 jobs have failed for good", "since a node started at")
         await user.follow("Tasks")
-        await user.sees("No task has run since a node started at")
+        await user.sees("No task has succeeded or failed since a node started at")

@@ -182,6 +182,16 @@ async def test_a_tenants_token_is_offered_only_links_that_work_and_name_its_tena
     assert {"queues/mail?tenant", "schedules/digest?tenant", "jobs/?tenant"} <= visited
 
 
+async def test_the_pages_of_another_queue_name_the_restriction_and_offer_no_links(page, node, admin):
+    job = await admin.jobs.create("vault")
+    weak = await admin.tokens.create("bob", scopes=OPERATOR, queues=["mail"])
+    user = await visit(page, node, "queues/vault")
+    await log_in(page, weak.token)
+    await user.sees("it is restricted to mail")
+    await expect(page.locator("main a, main button")).to_have_count(0)
+    assert "or to a queue that your token cannot access" in await open_address(page, f"jobs/{job.job_id}")
+
+
 async def test_a_private_queue_shows_its_contents_only_to_an_operator(page, node, admin):
     (job,) = await admin.jobs.create_many([{"queue": "vault", "payload": MARKER}])
     (claimed,) = await admin.claim("vault")

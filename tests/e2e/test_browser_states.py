@@ -71,6 +71,33 @@ async def test_a_nightly_callback_is_failing_23_hours_later_with_its_url(node, p
     await user.sees("No target is in this state.")
 
 
+async def test_a_breaker_announces_a_probe_only_while_a_job_waits(node, page, monkeypatch):
+    callbacks_follow_virtual_clock(node, monkeypatch)
+    job = {"queue": "hooks", "target": {"type": "http", "url": "https://partner.example.com/"}, "retry": {"max_attempts": 1}}
+    await node.client.jobs.create_many([job] * 30)
+    await answer_callbacks(node, CircuitBreakerCallOutcome.FAILURE, "http-status: the server returned 500")
+    user = await visit(page, node, "callbacks", "Next probe")
+    await node.client.jobs.change_many("cancel", queue="hooks")
+    await node.advance(s=60)
+    await page.reload()
+    await user.sees("Only single calls go through. No job is waiting to probe it.")
+
+
+async def test_a_bad_callback_rewrite_is_named_in_the_forms_words(node, page):
+    await node.client.jobs.create("hooks")
+    user = await visit(page, node, "queues/hooks")
+    await user.write("Callback rewrites", '[{"from": 1}]')
+    await user.press("Save settings")
+    await user.sees("“from” in item 1 of “Callback rewrites” (1) is an integer")
+
+
+async def test_a_task_that_has_only_snoozed_is_not_said_never_to_have_run(node, page):
+    await node.client.jobs.create("posts", labels={"task": "shop.publish"})
+    (job,) = await node.client.claim("posts")
+    await node.client.release(job.lease_token, delay_s=600)
+    await visit(page, node, "tasks", "No task has succeeded or failed")
+
+
 async def test_the_overview_names_the_queues_of_old_dead_letters_beside_new_ones(node, page):
     await node.client.jobs.create_many([{"queue": "invoices"}] * 3)
     await work(node, "invoices", "fatal_failure", most=2, error="partner answered 401")

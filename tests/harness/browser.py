@@ -33,7 +33,7 @@ _TABS_MAX: Final = 300
 EMPTY_PAGES: Final = {
     "": "Create the first one",
     "jobs": "Jobs of all queues",
-    "tasks": "No task has run",
+    "tasks": "No task has succeeded or failed",
     "schedules": "No schedules found",
     "queues": "No queues found",
     "workers": "No workers seen",

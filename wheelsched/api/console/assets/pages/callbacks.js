@@ -10,7 +10,7 @@ const BEHIND_AFTER_S = 60;
 const BREAKERS = {
   open: { tone: "bad", meaning: "Calls are held back." },
   failing: { tone: "bad", meaning: "Down for a day, so failures use attempts again." },
-  probing: { tone: "warn", meaning: "Single calls are testing it." },
+  probing: { tone: "warn", meaning: "Only single calls go through." },
   closed: { tone: "good", meaning: "Calls go through." },
 };
 
@@ -41,10 +41,11 @@ function failingUrl({ url, failures, last_failed_at }) {
   return html`<small class="failing-url"><code>${url}</code> failed ${count(failures, "time")}, last ${relative(last_failed_at)}</small>`;
 }
 
-function breaker({ state, failures, next_probe_at }) {
+function breaker({ state, failures, waiting, next_probe_at }) {
   if (state === "closed" && failures) return html`<${Badge} tone="bad">calls fail<//><small>The breaker is closed, so calls go through.</small>`;
   const { tone, meaning } = BREAKERS[state] ?? {};
-  return html`<${Badge} tone=${tone}>${state}<//><small>${meaning} ${next_probe_at && `Next probe ${relative(next_probe_at)}.`}</small>`;
+  const probe = next_probe_at && (waiting ? `Next probe ${relative(next_probe_at)}.` : "No job is waiting to probe it.");
+  return html`<${Badge} tone=${tone}>${state}<//><small>${meaning} ${probe}</small>`;
 }
 
 const SINK_COLUMNS = [

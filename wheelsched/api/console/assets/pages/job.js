@@ -61,7 +61,8 @@ async function load(get, id) {
       const tenant = (await get("jobs:search", { text: id, all_tenants: true }).catch(() => null))?.tenants[id];
       if (tenant && tenant !== address().query.get("tenant")) location.replace(href(`jobs/${id}`, { tenant }));
     }
-    if (error.status === 404) error.message += ": it never existed, its retention has expired, or it belongs to another tenant.";
+    const elsewhere = `another tenant${state.session.queues ? " or to a queue that your token cannot access" : ""}`;
+    if (error.status === 404) error.message += `: it never existed, its retention has expired, or it belongs to ${elsewhere}.`;
     throw error;
   }
 }

@@ -32,6 +32,7 @@ export default function Queue({ name }) {
   const queue = poll.data;
   const history = usePoll((get) => get(`queues/${name}/history`), 5).data;
   const present = useWorkers();
+  const isForbidden = poll.error?.status === 403;
   const actions = html`
     <a class="button" href=${href("jobs", { queue: name })}>View jobs</a>
     <a class="button" href=${href("tasks", { queue: name })}>View tasks</a>
@@ -41,7 +42,7 @@ export default function Queue({ name }) {
     ${queue && html`<${PauseButton} kind="queue" of=${queue} /><${DeleteQueueButton} queue=${queue} />`}
   `;
   return html`
-    <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue, present)]} actions=${actions}>
+    <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue, present)]} actions=${!isForbidden && actions}>
       <${Loaded} poll=${poll}>${() => body(queue, history)}<//>
     <//>
   `;

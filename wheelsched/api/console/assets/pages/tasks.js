@@ -61,7 +61,7 @@ export default function Tasks({ query }) {
 function list({ tasks, counted_since, next_cursor }, weight) {
   if (!tasks.length) {
     return html`
-      <${Empty} title="No task has run ${countedPeriod(counted_since)}" command="wheelsched jobs create mail --label task=welcome">
+      <${Empty} title="No task has succeeded or failed ${countedPeriod(counted_since)}" command="wheelsched jobs create mail --label task=welcome">
         A job's task is the value of its task label, which the SDKs set for functions and named handlers. Earlier and waiting
         jobs are under <a href=${href("jobs")}>Jobs</a>.
       <//>
