@@ -121,7 +121,7 @@ async def count(node: TestNode, queue: str, status: str) -> int:
 async def test_see_what_is_late_and_since_when(user: User) -> None:
     await user.sees("4 problems", "thumbnails no worker 56 jobs queued", "since 08:58:02 (3 min ago)", "Longest wait 3 min")
     fetched = await user.page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
-    assert 1 + len(set(fetched)) <= 13
+    assert 1 + len(set(fetched)) <= 19  # Six are for Settings and the login, which must open while the node is down.
 
 
 async def test_tell_no_workers_a_full_cap_and_a_pause_apart(user: User) -> None:
