@@ -78,6 +78,7 @@ def test_a_declared_queue_is_not_copied_for_each_task_unless_the_broker_is_anoth
     copies, bind = [], Queue.bind
     monkeypatch.setattr(Queue, "bind", lambda queue, channel: copies.append(queue.name) or bind(queue, channel))
     with Celery("other", broker="memory://", set_as_current=False) as other:
+        other.conf.task_default_queue = "declared"  # All tests of a process share the memory broker's queues.
         for each, is_copied in ((app, False), (other, True)):
             each.send_task("t")
             assert copies
