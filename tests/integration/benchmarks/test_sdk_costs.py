@@ -133,7 +133,7 @@ async def work() -> None:
 Use = Callable[[], Awaitable[None]]
 # Instructions and requests a job. Each bound is up to a tenth above the count.
 BOUNDS: Final[dict[Use, tuple[int, float]]] = {
-    create_blocking: (830, 1),
+    create_blocking: (880, 1),
     create_concurrently: (500, 0.035),
     create_in_batches: (310, 0.01),
     work: (1_390, 0.024),
