@@ -333,8 +333,8 @@ async def test_pruning_keeps_the_whole_retention_and_deletes_everything_else(ope
         scene.is_loaded = False
         await asyncio.sleep(8 + LAG_S * 3)  # until the last base copy is done
         reader = await scene.bucket.frozen()
-        ((first_ms, last_ms),) = reader.timeline.ranges
-        assert 8_000 <= last_ms - first_ms < 20_000
+        ((first_ms, last_ms),), now_ms = reader.timeline.ranges, scene.cluster.true_ms()
+        assert now_ms - first_ms >= 8_000 and last_ms - first_ms < 20_000  # The retention counts from now, not from the last upload.
         await scene.check(restores=3)
         needed = set()
         for group, head in reader.timeline.heads.items():
