@@ -1,11 +1,13 @@
 """`wheelsched check` against a node on a virtual clock, from a job's failure to the message in an inbox."""
 
 import asyncio
+import io
 import json
 import re
 import sys
 
 import pytest
+from requests import Response
 from requests.adapters import HTTPAdapter
 
 from tests.harness.inboxes import WEBHOOK_SECRET
@@ -328,6 +330,20 @@ async def test_a_webhook_gets_thirty_seconds_to_respond_unless_its_url_says_othe
     monkeypatch.setattr(HTTPAdapter, "send", send)
     site.urls.write_text(f"json://{site.chat.address}/{query}")
     assert (await site.check("--test"), timeouts) == (0, [timeout_s])
+
+
+@pytest.mark.parametrize("scheme", ["opsgenie", "jira"])
+async def test_a_test_message_opens_an_alert_as_a_report_does(site, monkeypatch, scheme):
+    def send(adapter, request, **options):
+        titles.append(json.loads(request.body)["message"])
+        response = Response()
+        response.status_code, response.raw = 202, io.BytesIO(b'{"requestId": "1"}')
+        return response
+
+    titles = []
+    monkeypatch.setattr(HTTPAdapter, "send", send)
+    site.urls.write_text(f"{scheme}://key")
+    assert (await site.check("--test"), titles) == (0, ["wheelsched: test message"])
 
 
 async def test_a_message_has_the_type_success_only_when_no_problem_remains(site):

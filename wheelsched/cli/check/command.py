@@ -30,7 +30,8 @@ CONFIRM_S: Final = 60.0
 _REQUEST_S_MAX: Final = 15.0
 _STDOUT: Final = "stdout"  # the name of its ledger
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
-_TEST_NOTICE: Final = OutgoingNotice("wheelsched: test message", "wheelsched check can send its reports here.", "info")
+# It has the type of a real report, because some services open no alert for a milder one, although they seem to accept it.
+_TEST_NOTICE: Final = OutgoingNotice("wheelsched: test message", "wheelsched check can send its reports here.", "failure")
 
 
 @click.command(epilog="Exit codes: 0 all is well, 1 something is wrong, 2 usage error, 5 no node is available, 6 the check itself failed.")
