@@ -75,7 +75,7 @@ def test_an_error_is_matched_by_the_line_that_lists_show(client, run):
     others = [fail_next(client, "ship", {"type": "HTTPError", "message": "422", "traceback": "get(timeout=2)"}) for _ in range(2)]
     out, err = run("jobs list --task send --since 2h --payload ADA --error timeout --wide")
     assert len(out.splitlines()) == 2 and timed_out in out and '0, to="ada"' in out and "Blobs and encoded" in err
-    shown = "".join(run("dead-letters discard ship --all --error-contains timeout", typed="n\n", code=130))
+    shown = "".join(run("dead-letters discard ship --all --error-contains timeout", typed="n\n", code=1))
     assert "delete 2 jobs" in shown and "HTTPError: 422" in shown
     run("jobs discard", timed_out, "--error", "", code=2)
     run("jobs discard --queue ship --error timeout --yes")

@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
-import click
-
 from wheelsched.cli.shared.node_client import NodeConnection
+from wheelsched.cli.shared.options import confirm
 from wheelsched.cli.shared.output import print_notice
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.instants import format_instant, to_ms
@@ -30,7 +29,7 @@ def confirm_retention(remote: NodeConnection, name: str, retention_s: float, *, 
         return
     print_notice(f"warning: {warning}")
     if not yes and sys.stdin.isatty():
-        click.confirm("change the retention?", abort=True, err=True)
+        confirm("change the retention")
 
 
 def _warning(remote: NodeConnection, queue: dict[str, Any], retention_s: float) -> str | None:

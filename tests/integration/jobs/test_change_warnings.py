@@ -59,6 +59,14 @@ async def test_a_shorter_retention_warns_and_asks_only_on_a_terminal(node, comma
     assert ("change the retention?" in err, code == 0, await retention_s(node) == 60) == (asks, is_saved, is_saved)
 
 
+@pytest.mark.parametrize("line", ["queues set mail --retention 1m", "jobs discard --queue mail --finished"])
+async def test_answering_no_is_not_reported_as_an_interruption(node, command, line):
+    await finish(node, 1)
+    code, err = await command(line, "n\n")
+    assert code == 1 and "nothing was changed" in err and "interrupted" not in err
+    assert (await retention_s(node), len((await node.client.jobs.list(queue="mail")).items)) == (30 * DAY_S, 1)
+
+
 async def test_a_reset_warns_of_the_dead_letters_that_a_long_retention_has_kept(node, command):
     await node.client.queues.put("mail", retention_s=365 * DAY_S)
     for wait_days in (50, 50):

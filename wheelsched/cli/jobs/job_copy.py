@@ -17,7 +17,7 @@ from wheelsched.cli.jobs.short_ids import full_id
 from wheelsched.cli.shared.batch_requests import once
 from wheelsched.cli.shared.blob_transfer import download_payload, upload_again
 from wheelsched.cli.shared.errors import OK, CommandFailed
-from wheelsched.cli.shared.options import JSON, KEY, TIME, CommandContext, remote_options
+from wheelsched.cli.shared.options import JSON, KEY, TIME, CommandContext, confirm, remote_options
 from wheelsched.cli.shared.output import print_notice
 from wheelsched.core import exact_json
 from wheelsched.core.celery_jobs import without_envelope
@@ -151,7 +151,7 @@ def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, disca
     if payload is not None and (dropped := _describe_dropped(call or stored, payload)):
         print_notice(f"warning: --payload replaces the whole payload, so the copy lacks {dropped}")
         if asks:
-            click.confirm("enqueue it anyway?", abort=True, err=True)
+            confirm("enqueue it anyway")
     create = partial(once, session, jobs.create, original["queue"], key=key)
     try:
         job = create(**options)

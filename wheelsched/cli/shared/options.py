@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import click
 
+from wheelsched.cli.shared.errors import CommandFailed
 from wheelsched.cli.shared.node_client import NodeConnection, choose_url
 from wheelsched.cli.shared.output import Output, printable
 from wheelsched.client import Client, RetryPolicy
@@ -106,7 +107,13 @@ def require_confirmation(yes: bool, what: str) -> None:
         return
     if not sys.stdin.isatty():
         raise click.UsageError(f"cannot ask for confirmation without a terminal; pass --yes to {what}")
-    click.confirm(f"{printable(what)}?", abort=True, err=True)
+    confirm(what)
+
+
+def confirm(what: str) -> None:
+    """Ask whether to do `what`, and end the command unless the answer is yes."""
+    if not click.confirm(f"{printable(what)}?", err=True):
+        raise CommandFailed("not confirmed, so nothing was changed", code="not-confirmed")
 
 
 DURATION: Final = Duration()
