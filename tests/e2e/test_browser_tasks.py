@@ -305,7 +305,7 @@ async def test_a_sleeping_job_shows_its_wait_and_its_earned_attempts_and_can_be_
     (claimed,) = await node.client.claim("q")
     await node.client.complete(claimed.lease_token, "retryable_failure", retry_after_s=0)
     await node.client.release((await wait())[0], delay_s=1)
-    user = await visit(page, node, f"jobs/{job.job_id}", "it waits for the signal 'approval', or until", "with 1 earned by progress")
+    user = await visit(page, node, f"jobs/{job.job_id}", "it sleeps in 'approval' until", "with 1 earned by progress")
     await expect(page.get_by_role("button", name="Run now")).to_have_count(0)
     await user.press("Signal…")
     await page.get_by_label("Value").fill("null")

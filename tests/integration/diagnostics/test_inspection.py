@@ -141,6 +141,24 @@ async def test_editing_a_queued_job_does_not_restart_its_wait(api: Callers) -> N
     assert (await api.ok("GET", f"{path}/waiting"))["since"] == redriven["updated_at"]
 
 
+async def test_a_redriven_parent_waits_since_its_redrive(api: Callers) -> None:
+    (parent_id,) = await create(api, wait_for_children=True)
+    path = f"/v1/jobs/{parent_id}"
+    await create(api, parent=parent_id)
+    await api.node.advance(s=60)
+    parent = await api.ok("POST", f"{path}:close", {})
+    assert (await api.ok("GET", f"{path}/waiting"))["since"] == parent["created_at"]
+
+    (claimed,) = await api.node.claim()
+    await api.node.complete(claimed, "fatal_failure")
+    await api.node.advance(s=600)
+    redriven = await api.ok("POST", f"{path}:redrive", {})
+    await api.node.advance(s=600)
+    await api.ok("PATCH", path, {"priority": "bulk"})
+    waiting = await api.ok("GET", f"{path}/waiting")
+    assert (waiting["status"], waiting["since"]) == ("SCHEDULED", redriven["updated_at"])
+
+
 @pytest.mark.parametrize(
     ("method", "path", "body", "code"),
     [

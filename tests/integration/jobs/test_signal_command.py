@@ -31,7 +31,7 @@ def test_why_names_the_wait_and_signal_ends_it(node, call):
         job_id = client.jobs.create("q").job_id
         client.release(wait(client, "approval")[0], delay_s=1)
         until = client.jobs.get(job_id).next_attempt_at
-        assert f"it waits for the signal 'approval', or until {until:%Y-%m-%dT%H:%M:%S}" in jobs("why", job_id)[1]
+        assert f"it sleeps in 'approval' until {until:%Y-%m-%dT%H:%M:%S}" in jobs("why", job_id)[1]
         for value, message in (("null", "timeout"), ("{bad", "JSON")):
             code, text = jobs("signal", job_id, "approval", "--value", value)
             assert (code != 0, message in text) == (True, True), text

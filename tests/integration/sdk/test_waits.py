@@ -435,7 +435,8 @@ async def test_a_job_has_a_limited_number_of_names_and_a_short_history(node):
 
 async def test_jobs_why_names_the_wait_and_its_end(node):
     (reason,) = (await node.client.jobs.waiting(await start(node, checkout()))).reasons
-    assert (reason.code, reason.detail) == ("sleeping", "it waits for the signal 'paid', or until 2026-01-04T04:05:06.007Z")
+    assert reason.code == "sleeping"
+    assert reason.detail == "it sleeps in 'paid' until 2026-01-04T04:05:06.007Z, unless a signal of that name wakes it"
 
 
 async def test_a_sleep_adds_no_lateness_even_if_the_woken_job_is_released(node):

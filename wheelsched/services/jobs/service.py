@@ -253,6 +253,12 @@ class JobService:
         rows = self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 1)
         return decode_attempt(rows[0][1]).error if rows else b""
 
+    def last_status_change_ms(self, state: JobState) -> int:
+        """Return the time of the latest change of status among the newest rows of a job's history, or 0 if they have none."""
+        prefix = keys.state_key(group_of(state.job_id, self._group_count), state.job_id)
+        rows = (decode_attempt(row) for _, row in self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 8))
+        return next((row.at_ms for row in rows if row.before != row.after), 0)
+
     def _last_error(self, group: int, state: JobState) -> bytes:
         """Return the error of the job's most recent failed attempt, or empty bytes if there is none."""
         if state.attempt == 0 or (state.attempt == 1 and state.status in LEASED):
