@@ -162,6 +162,8 @@ def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int, *
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
         detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")
+        if "#" in error:
+            detail += " (# stands for a number or id)"
         found.append(DetectedProblem("dying", load.name, load.deaths, load.first_death_at_ms, detail))
     return found
 

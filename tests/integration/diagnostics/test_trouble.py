@@ -127,7 +127,7 @@ async def test_deaths_are_trouble_for_a_quarter_of_an_hour_and_history_for_a_who
         await node.complete(job, "fatal_failure", error="no answer in 30 s\nand more")
     await node.advance(s=10)
     seen = await overview(api)
-    assert seen["trouble"][0]["detail"] == "2 jobs died; no answer in # s"
+    assert seen["trouble"][0]["detail"] == "2 jobs died; no answer in # s (# stands for a number or id)"
     assert seen["jobs"] == {"scheduled": 1, "ready": 0, "running": 0, "retrying": 0, "dead": 2}
     assert seen["lateness"] == {"precise": {"p50_s": 20, "p99_s": 20}, "flexible": {"p50_s": None, "p99_s": None}}
     history = seen["history"]

@@ -200,7 +200,8 @@ async def test_dead_letters_are_grouped_and_redriven_by_task():
             await run(node, task, "fatal_failure", count=count, error="KeyError: 7")
         groups = (await node.client.dead_letters.errors()).groups
         assert [(group.task, group.jobs) for group in groups] == [("send", 3), ("resize", 2), (None, 1)]
-        assert [trouble.detail for trouble in (await node.client.overview()).trouble] == ["6 jobs died; resize: KeyError: #"]
+        (trouble,) = (await node.client.overview()).trouble
+        assert trouble.detail == "6 jobs died; resize: KeyError: # (# stands for a number or id)"
         assert [(await node.client.jobs.change_many("redrive", error_group=group.error_group)).changed for group in groups] == [3, 2, 1]
 
 

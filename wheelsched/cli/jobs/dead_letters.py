@@ -56,6 +56,8 @@ def list_(session: CommandContext, queue: str, limit: int | None) -> None:
 def errors(session: CommandContext, queue: str | None) -> None:
     """Group DEAD jobs by task and error, largest group first.
 
+    In an error, # stands for a number or id.
+
     \b
     Example:
       wheelsched dead-letters errors
