@@ -88,8 +88,16 @@ async def test_a_queue_links_to_its_workers_and_a_stopped_one_is_shown_so(node, 
     await send(page, node, "POST", "workers:stopped", '{"worker": "left"}')
     user = await visit(page, node, "queues/mail")
     await user.follow("View workers")
-    await user.sees("left stopped", "stays idle")
+    await user.sees("left stopped", "stays polling")
     await expect(page.locator("tbody tr")).to_have_count(2)
+
+
+async def test_a_worker_that_is_busy_in_another_queue_is_not_idle(node, page):
+    await node.client.jobs.create("videos")
+    assert await node.client.claim("videos", worker="shared")
+    await node.client.claim("photos", worker="shared")
+    await visit(page, node, "workers?queue=photos", "shared polling 0", "Their jobs in other queues are not counted.")
+    await visit(page, node, "workers", "shared working 1")
 
 
 async def test_any_text_can_be_searched_in_payloads_and_errors(node, page):

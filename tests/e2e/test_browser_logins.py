@@ -192,6 +192,18 @@ async def test_the_pages_of_another_queue_name_the_restriction_and_offer_no_link
     assert "or to a queue that your token cannot access" in await open_address(page, f"jobs/{job.job_id}")
 
 
+async def test_a_token_for_one_queue_is_not_told_that_a_busy_worker_has_free_slots(page, node, admin):
+    await admin.jobs.create("vault")
+    for queue in ("vault", "mail"):
+        await admin.request("POST", f"/v1/queues/{queue}:claim", {"worker": "shared"}, headers={"Wheelsched-Worker-Slots": "1"})
+    weak = await admin.tokens.create("bob", scopes=["read"], queues=["mail"])
+    user = await visit(page, node, "workers")
+    await log_in(page, weak.token)
+    await user.sees("shared polling 0", "Their jobs in other queues are not counted.")
+    await expect(page.locator("main")).not_to_contain_text("0 of 1")
+    assert "slots in use" not in await open_address(page, "queues/mail")
+
+
 async def test_a_private_queue_shows_its_contents_only_to_an_operator(page, node, admin):
     (job,) = await admin.jobs.create_many([{"queue": "vault", "payload": MARKER}])
     (claimed,) = await admin.claim("vault")

@@ -15,6 +15,8 @@ from wheelsched.cli.shared.options import CommandContext, limit_option, remote_o
 def workers(session: CommandContext, limit: int | None) -> None:
     """List the named workers seen in the last 10 minutes.
 
+    With a token that is restricted to queues, RUNNING counts only the jobs of those queues.
+
     \b
     Example:
       wheelsched workers

@@ -1,7 +1,7 @@
 // All queues, the worst first.
 
 import { useState } from "../vendor/hooks.js";
-import { get, href, pick, usePoll } from "../api.js";
+import { get, href, pick, state, usePoll } from "../api.js";
 import { PauseButton, pauseText } from "../pause.js";
 import { count, duration, number, spaced, sum } from "../format.js";
 import { MaintenanceButtons } from "../maintenance.js";
@@ -29,10 +29,10 @@ function jobsIn({ name, depth }, ...status) {
   return jobs ? html`<a href=${href("jobs", { queue: name, status })}>${number(jobs)}</a>` : "0";
 }
 
-/** Polls the workers that are present. Returns an empty list if there are too many for one page, because sums would be wrong. */
+/** Polls the workers that are present. Returns an empty list if sums would be wrong, as for too many workers or a token of some queues. */
 export function useWorkers() {
   const { data } = usePoll((get) => get("workers", { limit: 1000 }), 5);
-  return data && !data.next_cursor ? data.workers.filter(isPresent) : [];
+  return data && !data.next_cursor && !state.session.queues ? data.workers.filter(isPresent) : [];
 }
 
 /** Describes a queue's workers. Their slots are shared with the other queues that they serve. */

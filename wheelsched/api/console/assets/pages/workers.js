@@ -8,10 +8,11 @@ const QUEUES_SHOWN = 8;
 // An idle worker starts a new long poll at least once a minute.
 const SILENT_AFTER_S = 90;
 
-const COLUMNS = [
+/** With `isPartial`, the list covers only some queues, so a worker's slots may be in use elsewhere. */
+const columns = (isPartial) => [
   { title: "Worker", look: "long names", cell: ({ worker }) => html`<strong>${worker}</strong>` },
-  { title: "State", cell: condition },
-  { title: "Running", look: "number", cell: (worker) => (worker.is_stopped ? NONE : usage([worker])) },
+  { title: "State", cell: (worker) => condition(worker, isPartial) },
+  { title: "Running", look: "number", cell: (worker) => (worker.is_stopped ? NONE : isPartial ? number(worker.running) : usage([worker])) },
   {
     title: "Last seen",
     look: "tight long",
@@ -29,11 +30,12 @@ export function usage(workers) {
   return workers.every(({ slots }) => slots) ? `${total("running")} of ${total("slots")}` : total("running");
 }
 
-function condition(worker) {
+function condition(worker, isPartial) {
   const { running, slots, is_stopped } = worker;
   if (is_stopped) return html`<${Badge}>stopped<//>`;
   if (running) return html`<${Badge} tone="busy">${slots && running >= slots ? "full" : "working"}<//>`;
-  return html`<${Badge} tone=${isPresent(worker) ? "good" : "warn"}>${isPresent(worker) ? "idle" : "not polling"}<//>`;
+  if (!isPresent(worker)) return html`<${Badge} tone="warn">not polling<//>`;
+  return html`<${Badge} tone="good">${isPartial ? "polling" : "idle"}<//>`;
 }
 
 function queueLinks({ queues }) {
@@ -49,18 +51,20 @@ export default function Workers({ query }) {
     ${queue && html`<a href=${href("workers")}>All workers</a>`}
     <a class="button" href=${href("jobs", { queue, status: "RUNNING" })}>View running jobs</a>
   `;
-  const note = `Named workers that asked for jobs${queue ? ` of ${queue}` : ""} in the last 10 minutes, or are running one.`;
+  const isPartial = Boolean(queue || state.session.queues);
+  const uncounted = isPartial ? " Their jobs in other queues are not counted." : "";
+  const note = `Named workers that asked for jobs${queue ? ` of ${queue}` : ""} in the last 10 minutes, or are running one.${uncounted}`;
   return html`
     <${Page} title="Workers" note=${note} actions=${actions}>
-      <${LoadedFromLeaders} what="workers" poll=${poll}>${list}<//>
+      <${LoadedFromLeaders} what="workers" poll=${poll}>${(page) => list(page, isPartial)}<//>
     <//>
   `;
 }
 
-function list({ workers, next_cursor }) {
+function list({ workers, next_cursor }, isPartial) {
   const none = html`
     <${Empty} title="No workers seen" command="wheelsched worker shop.tasks:app">A worker appears here when it first asks for jobs.<//>
   `;
-  const table = workers.length ? html`<${Table} label="Workers" columns=${COLUMNS} rows=${workers} rowKey="worker" />` : none;
+  const table = workers.length ? html`<${Table} label="Workers" columns=${columns(isPartial)} rows=${workers} rowKey="worker" />` : none;
   return html`${table}<${Pager} next=${next_cursor} />`;
 }
