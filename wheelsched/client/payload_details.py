@@ -7,6 +7,7 @@ pydantic model that were set, and a time's zone. They never change the payload, 
 from __future__ import annotations
 
 import base64
+import dataclasses
 import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,12 +17,10 @@ from typing import Any, Final, TypeAlias
 from wheelsched.client.encoding import decode_json, encode_json, is_plain
 from wheelsched.client.values import codec_for, is_model
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX, LABELS_MAX
-from wheelsched.core.own_labels import DETAILS_LABEL
+from wheelsched.core.own_labels import DETAILS_LABEL, UNTYPED
 
 Details: TypeAlias = dict[str, Any]
 
-# This comes before the checksum of details that were found without a type.
-_UNTYPED: Final = "untyped"
 _CALL_FIELDS: Final = frozenset({"task", "args", "kwargs"})
 
 
@@ -53,7 +52,7 @@ def details_label(payload: Any) -> str | None:
     decoded = decode_json(encode_json(payload))  # This rejects a circular value before it is searched.
     if not (details := find_details(payload)) or (isinstance(decoded, dict) and DETAILS_LABEL in decoded):
         return ""
-    text = format_details((_UNTYPED, checksum(decoded)), details)
+    text = format_details((UNTYPED, checksum(decoded)), details)
     return text if len(text) <= LABEL_VALUE_LENGTH_MAX else ""
 
 
@@ -74,7 +73,7 @@ def add_details_label(work: dict[str, Any], payload: Any) -> dict[str, Any]:
 
 def is_untyped(label: Any) -> bool:
     """Return whether a label, as a string or as JSON, has details that were found without a type."""
-    return encode_json(label).startswith(f'"{_UNTYPED},'.encode())
+    return encode_json(label).startswith(f'"{UNTYPED},'.encode())
 
 
 def for_items(key: str, items: Sequence[Details]) -> Details:
@@ -95,7 +94,10 @@ def arguments_of(payload: Any) -> dict[str, Any]:
 
 def find_details(payload: Any) -> Details:
     """Return the details of a payload that need no type."""
-    return _by_name("", arguments.items()) if (arguments := arguments_of(payload)) else _find(payload)
+    try:
+        return _by_name("", arguments.items()) if (arguments := arguments_of(payload)) else _find(payload)
+    except RecursionError:  # A model's own serializer may leave out a reference back to it.
+        return {}
 
 
 def _find(value: Any) -> Details:
@@ -109,9 +111,15 @@ def _find(value: Any) -> Details:
         return for_items("items", [*map(_find, value)])
     if is_model(kind):
         return _of_model(value)
-    names = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", None)
-    names = names or [field.name for field in getattr(kind, "__attrs_attrs__", ())]
-    return _by_name(".", ((name, getattr(value, name, None)) for name in names))
+    return _by_name(".", ((name, getattr(value, name, None)) for name in field_names(kind)))
+
+
+def field_names(kind: type) -> Sequence[str]:
+    """Return the fields of a record's class, without its class variables. Any other class has none."""
+    if is_model(kind):
+        return [*getattr(kind, "model_fields", ())]
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else getattr(kind, "__attrs_attrs__", ())
+    return getattr(kind, "__struct_fields__", None) or [field.name for field in fields]
 
 
 def _by_name(prefix: str, values: Iterable[tuple[Any, Any]]) -> Details:
@@ -124,8 +132,8 @@ def _of_model(model: Any) -> Details:
     details: Details = {}
     if unset := fields.keys() - were_set:
         details = {"unset": sorted(unset)} if len(unset) < len(were_set) else {"set": sorted(were_set)}
-    # An excluded field is not written, so it may refer back to the model.
-    return details | _by_name(".", ((name, getattr(model, name, None)) for name, field in fields.items() if not field.exclude))
+    # An excluded field is not written, so it may refer back to the model. `getattr` would warn of a deprecated one.
+    return details | _by_name(".", ((name, vars(model).get(name)) for name, field in fields.items() if not field.exclude))
 
 
 def _of_time(value: datetime | time) -> Details:

@@ -2,8 +2,9 @@
 
 import json
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any
+from datetime import UTC, datetime
+from importlib.resources import files
+from typing import Annotated, Any, ClassVar
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -11,7 +12,9 @@ import pytest
 
 from tests.integration.tenants.two_queues import TwoQueues, open_cluster
 from tests.support.observed import observed
-from wheelsched.client import Codec, NewJob
+from wheelsched.client import BatchFailed, Codec, NewJob
+from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.core.limits import LABELS_MAX
 from wheelsched.core.own_labels import DETAILS_LABEL
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, Job
@@ -147,3 +150,94 @@ async def test_a_task_hides_the_details_that_it_inherits_from_a_private_flow(tmp
                 for query in ("", f"&label={DETAILS_LABEL}:guess")
             ]
             assert (listed[0]["labels"], len(found)) == (labels, len(labels))
+
+
+@dataclass
+class Money:
+    ZERO: ClassVar["Money"]
+    at: datetime
+
+
+Money.ZERO = Money(NINE)
+
+
+class Folder(pydantic.BaseModel):
+    parent: "Folder | None" = None
+    children: list["Folder"] = []
+
+    @pydantic.field_serializer("parent")
+    def has_parent(self, parent: object) -> bool:
+        return parent is not None
+
+
+async def test_a_class_variable_is_no_part_of_a_payload(node):
+    await node.client.jobs.create("q", Money(NINE))
+    assert observed(await received(node, Money)) == observed(Money(NINE))
+
+
+def test_a_model_may_refer_back_to_itself_in_a_field_that_it_writes_differently():
+    root = Folder()
+    root.children.append(Folder(parent=root))
+    assert json.loads(bytes(NewJob("q", root).body()["payload"])) == {"parent": False, "children": [{"parent": True, "children": []}]}
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_deprecated_field_is_sent_without_a_warning():
+    class Contact(pydantic.BaseModel):
+        fax: str = pydantic.Field("", deprecated=True)
+
+    assert DETAILS_LABEL in NewJob("q", Contact()).body()["labels"]
+
+
+@pytest.mark.parametrize("labels", [None, {"a": "b"}, {"z": "b"}])
+async def test_an_idempotency_key_compares_only_the_json_of_such_payloads(node, labels):
+    async def create_alone(payload):
+        return await node.client.jobs.create("q", payload, labels=labels, idempotency_key="alone")
+
+    async def create_in_list(payload):
+        return (await node.client.jobs.create_many([NewJob("q", payload, labels=labels, idempotency_key="listed")] * 2))[1]
+
+    async def run(payload):
+        return await node.client.schedules.run("s", payload=payload, idempotency_key="run")
+
+    await node.client.schedules.put("s", "q")
+    payloads = [RENAME, RENAME, RENAME.model_dump(), Patch.model_validate_json(RENAME.model_dump_json()), Patch(name="x", phone=None)]
+    for send in (create_alone, create_in_list, run):
+        assert len({(await send(payload)).job_id for payload in payloads}) == 1
+        with pytest.raises((IdempotencyKeyReused, BatchFailed)):
+            await send(Patch(name="y"))
+
+
+async def test_details_give_way_to_a_full_set_of_labels(node):
+    client, full = node.client, {f"label-{index}": "x" for index in range(LABELS_MAX)}
+    for before, change in (({"payload": RENAME}, {"labels": full}), ({"labels": full}, {"payload": RENAME})):
+        job = await client.jobs.create("q", **before)
+        await client.schedules.put("s", "q", **before)
+        assert (await client.jobs.set(job.job_id, **change)).labels == (await client.schedules.set("s", **change)).labels == full
+
+
+async def test_an_unknown_field_with_a_zone_is_ignored_although_the_type_has_such_a_property(node):
+    @dataclass
+    class Moment:
+        start: datetime
+
+        @property
+        def end(self) -> datetime:
+            return self.start
+
+    await node.client.jobs.create("q", {"start": NINE, "end": NINE})
+    assert observed((await received(node, Moment)).start) == observed(NINE)
+
+
+async def test_a_time_stays_in_the_zone_to_which_the_handlers_type_converts_it(node):
+    class InUtc(pydantic.BaseModel):
+        at: Annotated[datetime, pydantic.AfterValidator(lambda at: at.astimezone(UTC))]
+
+    await node.client.jobs.create("q", {"at": NINE})
+    assert (await received(node, InUtc)).at.isoformat() == "2027-03-27T08:00:00+00:00"
+
+
+async def test_a_time_keeps_its_offset_if_the_worker_lacks_its_zone(node):
+    with files("tzdata.zoneinfo").joinpath("Europe/Berlin").open("rb") as rules:
+        await node.client.jobs.create("q", [NINE.replace(tzinfo=ZoneInfo.from_file(rules, key="Europe/Newer"))])
+    assert (await received(node, list[datetime]))[0].isoformat() == NINE.isoformat()

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
+from wheelsched.api.codec.idempotency import without_field
 from wheelsched.core.instants import parse_instant
-from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas.jobs import JobCreate
 from wheelsched.core.schemas.problem import invalid
-from wheelsched.core.schemas.strict_json import encode, shown
+from wheelsched.core.schemas.strict_json import shown
 from wheelsched.model.commands import Create, CreateBackdated
 from wheelsched.node import Node
 
 
 def body_to_fingerprint(model: JobCreate, body: bytes) -> bytes:
     """Return a create's body without `requested_at`, so that asking for the same job twice does not misuse its idempotency key."""
-    if model.requested_at is UNSET:
-        return body
-    fields = decode_with_halves(msgspec.json.Decoder(dict[str, msgspec.Raw]).decode, body)
-    return encode({name: value for name, value in fields.items() if name != "requested_at"})
+    return body if model.requested_at is UNSET else without_field(body, "requested_at")
 
 
 def backdated(node: Node, model: JobCreate, command: Create) -> Create:

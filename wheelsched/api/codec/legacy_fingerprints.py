@@ -35,11 +35,10 @@ _DETAILS: Final = re.compile(rb',"labels":\{%b\}|"labels":\{%b\},|,%b|%b,' % ((_
 
 def earlier_fingerprint(body: bytes) -> bytes:
     """Return the fingerprint with which an earlier release would have stored the key of this request."""
-    if b'"wheelsched.details"' not in body and b'"payload_details"' not in body:
+    if b'"wheelsched.details"' not in body:
         return format_0_fingerprint(body)
     fields = decode_with_halves(_decode_fields, body)
     fields.pop("requested_at", None)  # It is no part of any fingerprint.
-    fields.pop("payload_details", None)
     return digest(_DETAILS.sub(b"", canonical(encode(fields))))
 
 

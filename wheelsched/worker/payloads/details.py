@@ -18,6 +18,7 @@ from __future__ import annotations
 import importlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime, time, timezone
 from enum import Enum
 from itertools import chain, repeat
@@ -27,7 +28,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec.structs import force_setattr
 
-from wheelsched.client.payload_details import Details
+from wheelsched.client.payload_details import Details, field_names
 from wheelsched.client.values import is_model
 from wheelsched.worker.payloads.annotations import is_record
 
@@ -52,7 +53,7 @@ def restore(value: Any, details: Details) -> Any:
     if not details:
         return value
     if isinstance(value, datetime | time):
-        return _restore_time(value, details)
+        return _restore_untyped_time(value, details) if "sent" in details else _restore_time(value, details)
     if is_record(type(value)):
         return _restore_record(value, details)
     if isinstance(value, dict):
@@ -71,7 +72,10 @@ def restore(value: Any, details: Details) -> Any:
 
 
 def with_field_names(details: Details, data: Any) -> Details:
-    """Return the details of the JSON value `data` with those of each dictionary's values under their names too, to suit a record."""
+    """Return the details of the JSON value `data` with those of each dictionary's values under their names too, to suit a record.
+
+    A time with a zone also gets its text, as `sent`.
+    """
     named = dict(details)
     if isinstance(data, dict):
         named |= {key: with_field_names(inner, data.get(key[1:])) for key, inner in details.items() if key.startswith(".")}
@@ -80,6 +84,8 @@ def with_field_names(details: Details, data: Any) -> Details:
             named |= {f".{name}": inner for name, inner in zip(data, named["values"], strict=True) if inner}
     elif isinstance(data, list) and "items" in details:
         named["items"] = [*map(with_field_names, _each(details["items"]), data)]
+    elif "zone" in details or "pytz" in details:
+        named["sent"] = data
     return named
 
 
@@ -93,8 +99,9 @@ def _restore_each(items: Iterable[Any], details: Details | list[Details] | None)
 
 def _restore_record(record: Any, details: Details) -> Any:
     extra = getattr(record, "__pydantic_extra__", None) or {}
+    names = {*field_names(type(record)), *extra}
     for key, inner in details.items():
-        if key.startswith(".") and (item := field_of(record, name := key[1:])) is not None:
+        if key.startswith(".") and (name := key[1:]) in names and (item := field_of(record, name)) is not None:
             if name in extra:
                 extra[name] = restore(item, inner)
             else:
@@ -103,6 +110,16 @@ def _restore_record(record: Any, details: Details) -> Any:
         were_set = set(details.get("set", record.model_fields_set)) - set(details.get("unset", ()))
         object.__setattr__(record, "__pydantic_fields_set__", were_set)
     return record
+
+
+def _restore_untyped_time(value: datetime | time, details: Details) -> datetime | time:
+    """Restore a time that has not passed through the handler's type before. That type's validator may have chosen another zone."""
+    with suppress(TypeError, ValueError):  # The text is unknown if its field has an alias.
+        if isinstance(value, datetime) and datetime.fromisoformat(details["sent"]).utcoffset() != value.utcoffset():
+            return value
+    with suppress(LookupError, ImportError):  # This machine may lack the zone.
+        return _restore_time(value, details)
+    return value
 
 
 def _restore_time(value: datetime | time, details: Details) -> datetime | time:
