@@ -326,6 +326,10 @@ def test_no_request_fails_while_a_worker_starts_stops_and_is_killed_and_gunicorn
     assert sorted(map(int, (machine.folder / "sent").read_text().split())) == numbers
 
 
+def test_check_reports_a_stopped_worker_instead_of_standing_in_for_it(machine):
+    assert "Problem unavailable" in machine.run("-m", "wheelsched", "check", code=5)
+
+
 def test_uwsgi_starts_a_stand_in_and_a_signal_to_all_its_processes_leaves_none(machine):
     if shutil.which("uwsgi") is None:
         pytest.skip("needs uwsgi; see .ci/install-tools")

@@ -128,7 +128,7 @@ def _run(
 ) -> int:
     if confirm_s is None:
         confirm_s = CONFIRM_S if state_path or destinations else 0
-    remote = session.remote.with_timeout(timeout_s=_REQUEST_S_MAX)
+    remote = session.remote.with_timeout(timeout_s=_REQUEST_S_MAX, waits_for_node=False)  # A stand-in would hide a stopped worker.
     with remote.client, locked_state(state_path) if state_path else nullcontext(new_state()) as state:
         found = read_findings(remote, selection, state, confirm_s)
         is_available = not found.has_problem(UNAVAILABLE)

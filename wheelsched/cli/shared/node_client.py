@@ -164,9 +164,9 @@ class NodeConnection:
         """True if this connection has sent only one request, and got the stored response of an earlier one."""
         return self._transport.was_replayed and self._transport.sent_count == 1
 
-    def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
+    def with_timeout(self, *, timeout_s: float, retries: int | None = None, waits_for_node: bool = True) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
-        return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries, is_source=self._is_source)
+        return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries, is_source=self._is_source, waits_for_node=waits_for_node)
 
     @property
     def names_tenant(self) -> bool:
