@@ -17,7 +17,7 @@ _TIMEOUT_S: Final = 15
 
 
 def confirm_retention(remote: NodeConnection, name: str, retention_s: float, *, yes: bool) -> None:
-    """Warn if a queue's finished jobs would be kept for less time, and ask on a terminal. A script is never stopped."""
+    """Warn if a queue's finished jobs would be kept for less time, and ask on a terminal. A script that reads the output is not asked."""
     remote = remote.with_timeout(timeout_s=_TIMEOUT_S, retries=0)
     try:
         warning = _warning(remote, remote.call_json(remote.client.queues.get, name), retention_s)
@@ -28,7 +28,7 @@ def confirm_retention(remote: NodeConnection, name: str, retention_s: float, *, 
     if warning is None:
         return
     print_notice(f"warning: {warning}")
-    if not yes and sys.stdin.isatty():
+    if not yes and sys.stdin.isatty() and sys.stdout.isatty():
         confirm("change the retention")
 
 

@@ -25,10 +25,11 @@ async def node():
 def command(node, call, monkeypatch):
     """Run a command, and return its exit code and stderr. With `typed`, it has a terminal."""
 
-    async def command(line, typed=None):
+    async def command(line, typed=None, *, is_captured=False):
         terminal = io.StringIO(typed)
         terminal.isatty = lambda: typed is not None
         monkeypatch.setattr(sys, "stdin", terminal)
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: typed is not None and not is_captured)
         code, _, err = await asyncio.to_thread(call, *line.split(), "--url", node.url)
         return code, err
 
@@ -65,6 +66,12 @@ async def test_answering_no_is_not_reported_as_an_interruption(node, command, li
     code, err = await command(line, "n\n")
     assert code == 1 and "nothing was changed" in err and "interrupted" not in err
     assert (await retention_s(node), len((await node.client.jobs.list(queue="mail")).items)) == (30 * DAY_S, 1)
+
+
+async def test_a_script_that_captures_the_output_is_not_asked_although_it_has_a_terminal(node, command):
+    await finish(node, 1)
+    code, err = await command("queues set mail --retention 1m", "n\n", is_captured=True)
+    assert (code, "change the retention?" in err, await retention_s(node)) == (0, False, 60)
 
 
 async def test_a_reset_warns_of_the_dead_letters_that_a_long_retention_has_kept(node, command):
