@@ -131,6 +131,7 @@ def test_a_migration_that_enqueues_is_told_the_dependency_that_it_needs(tmp_path
     (migration := project.folder / "shop/migrations/0002_count.py").write_text(DATA_MIGRATION % "")
     last_line = project.run("manage.py", "migrate", exit_code=1).splitlines()[-1]
     assert "has no table wheelsched_outbox" in last_line
+    assert last_line.startswith("django.db.utils." + ("ProgrammingError" if database == "postgresql" else "OperationalError"))
     migration.write_text(DATA_MIGRATION % last_line[last_line.index("(") : last_line.index(")") + 1])
     project.run("manage.py", "migrate")
     count = "from wheelsched.django.models import OutboxRow; print('rows:', OutboxRow.objects.count())"

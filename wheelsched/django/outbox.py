@@ -56,8 +56,9 @@ def _insert(alias: str, rows: Sequence[NewRow]) -> None:
         except (OperationalError, ProgrammingError) as error:
             if not _lacks_table(connection, error):
                 raise
+            kind = type(error)
     # Inside the block, this would mark the transaction as broken, and a migration on SQLite would report only that.
-    raise ImproperlyConfigured(
+    raise kind(
         f"the database {alias!r} has no table {DEFAULT_TABLE}; run manage.py migrate, "
         "and add ('wheelsched', '0003_utf8mb4') to the dependencies of any migration that enqueues"
     )
