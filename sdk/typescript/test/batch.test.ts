@@ -110,6 +110,13 @@ test("a batch of one that returns nothing on its timeout has timed out, whereas 
   }
 });
 
+test("a place in the array that a stopped handler has not filled is no success", async (t) => {
+  const handler = waiting(3, (_jobs, signal) => once(signal, "abort").then(() => ["sent", undefined, null]));
+  const { completions, requests } = await work(t, [{ timeout_s: 0.05 }, {}, {}], handler);
+  await until(() => releases(requests) + completions.size === 3);
+  assert.deepEqual(kinds([...completions.values()]), ["succeeded"]);
+});
+
 for (const stop of ["timeout", "shutdown"]) {
   for (const form of ["promises", "allSettled"]) {
     test(`only the unfinished job of a batch with ${form} is released after a ${stop}`, async (t) => {

@@ -231,6 +231,22 @@ async def test_only_a_full_list_counts_after_a_stop_that_the_handler_has_seen(no
     assert await states(node, jobs) == ([("SUCCEEDED", 1), ("QUEUED", 0), ("DEAD", 1)] if form == "full" else [("QUEUED", 0)] * 3)[:count]
 
 
+async def test_a_place_in_the_list_that_a_stopped_handler_has_not_filled_is_no_success(node):
+    app, calls = new_app(grace_s=0), []
+
+    def handler(jobs):
+        calls.append(jobs.sort(key=lambda job: job.payload))
+        while not jobs[0].should_stop:
+            threading.Event().wait(0.005)
+        return ["sent", None]
+
+    register(app, False, handler, max_size=2)
+    jobs = await enqueue(node, range(2), retry=ONCE)
+    async with working(app, node):
+        await until(lambda: calls)
+    assert await states(node, jobs) == [("SUCCEEDED", 1), ("QUEUED", 0)]
+
+
 async def test_batches_that_take_all_the_slots_together_do_not_wait(node):
     app, sizes = new_app(slots=6), []
     tasks = [register(app, True, lambda jobs: sizes.append(len(jobs)), max_size=100, name=name) for name in "abc"]

@@ -77,7 +77,8 @@ class BatchTask(Task[Any]):
 
         def merged(returned: Any) -> Any:
             if isinstance(returned, list | tuple) and len(returned) == len(valid):
-                items = list(returned)
+                # After a stop, None may be a place that the handler has not reached.
+                items = [Stopped() if item is None else item for item in returned] if has_seen_stop(lead, jobs) else list(returned)
             elif has_seen_stop(lead, jobs):
                 items = [Stopped() for _ in valid]
             else:

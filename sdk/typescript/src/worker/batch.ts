@@ -94,11 +94,16 @@ export async function callAlone({ handler }: BatchDefinition, job: BatchJob, has
  * Returns the outcome that a handler's return value gives each job, or a promise of it, which never rejects.
  *
  * If `hasSeenStop`, the handler has learnt of a timeout or a shutdown. It has then not finished, unless it lists every job's outcome.
+ * An empty place in that list may be one that it has not reached.
  */
 export async function outcomesOf(returned: unknown, count: number, hasSeenStop: () => boolean): Promise<(Settled | Promise<Settled>)[]> {
-  if (Array.isArray(returned) && returned.length === count) return Array.from(returned, outcomeOf);
+  const stopped = (): Settled => ({ status: "rejected", reason: new StoppedError("timeout") });
+  if (Array.isArray(returned) && returned.length === count) {
+    const isStopped = hasSeenStop();
+    return Array.from(returned, (item) => (isStopped && item == null ? stopped() : outcomeOf(item)));
+  }
   if (Array.isArray(returned)) await Promise.allSettled(returned);
-  if (hasSeenStop()) return Array(count).fill({ status: "rejected", reason: new StoppedError("timeout") });
+  if (hasSeenStop()) return Array(count).fill(stopped());
   if (Array.isArray(returned) && returned.length > 0) return Array(count).fill(refused(`${returned.length} outcomes for ${count} jobs`));
   if (!mayHideFailure(returned)) return Array(count).fill({ status: "fulfilled", value: undefined });
   const type = Object.prototype.toString.call(returned).slice(8, -1);
