@@ -98,8 +98,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     ballot: tuple[int, RaftRole] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class PeerProgressView:
+class PeerProgressView(msgspec.Struct, frozen=True):
     """An immutable copy of the leader's `Progress` for one peer."""
 
     state: FollowerReplicationMode
@@ -111,8 +110,7 @@ class PeerProgressView:
     is_heard: bool  # whether the peer has responded since the last quorum check, or in the period before it
 
 
-@dataclass(frozen=True, slots=True)
-class RaftStatus:
+class RaftStatus(msgspec.Struct, frozen=True):
     """An immutable copy of one Raft replica's current state.
 
     `leader`, `vote`, `transferee`: a node id, or 0 for none.

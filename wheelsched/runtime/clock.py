@@ -74,6 +74,7 @@ class JumpGuardedClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._ahead_ms = clock.wall_ms() - clock.mono_ms()
+        self.mono_ms, self.sleep_until = clock.mono_ms, clock.sleep_until
 
     def wall_ms(self) -> int:
         mono_ms = self._clock.mono_ms()
@@ -81,12 +82,6 @@ class JumpGuardedClock:
         if ahead_ms - self._ahead_ms <= self.LEAP_MS:
             self._ahead_ms = ahead_ms
         return mono_ms + self._ahead_ms
-
-    def mono_ms(self) -> int:
-        return self._clock.mono_ms()
-
-    async def sleep_until(self, mono_ms: int) -> None:
-        await self._clock.sleep_until(mono_ms)
 
     @property
     def doubted_ms(self) -> int:

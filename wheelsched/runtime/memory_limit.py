@@ -28,17 +28,19 @@ class MemoryLimitReader:
     """Finds this process's cgroup once, and reads its limit on request, because an operator can change that while the node runs."""
 
     def __init__(self, root: Path | None = None) -> None:
-        self._root = root or Path(os.environ.get(ROOT_VARIABLE) or "/")
-        self._folders = list(_cgroup_folders(self._root))
+        root = root or Path(os.environ.get(ROOT_VARIABLE) or "/")
+        self._machine_file = root / "proc/meminfo"
+        # Above `memory.high`, the kernel does not kill a process, but all but stops it.
+        names = ("memory.max", "memory.high", "memory.limit_in_bytes", "memory.stat")
+        self._cgroup_files = [[folder / name for name in names] for folder in _cgroup_folders(root)]
 
     def read(self) -> MemoryLimit:
         """Return the lowest limit. Files that are missing or unreadable are skipped, so on systems other than Linux it is unknown."""
-        limits = [MemoryLimit(1_024 * _read_number(self._root / "proc/meminfo", "MemTotal:"), "machine")]
-        for folder in self._folders:
-            # Above `memory.high`, the kernel does not kill a process, but all but stops it.
-            sizes = [_read_number(folder / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]
+        limits = [MemoryLimit(1_024 * _read_number(self._machine_file, "MemTotal:"), "machine")]
+        for *limit_files, statistics_file in self._cgroup_files:
+            sizes = [_read_number(file) for file in limit_files]
             if sizes[-1]:  # cgroup v1 also reports the limits of the parents that a container cannot see
-                sizes.append(_read_number(folder / "memory.stat", "hierarchical_memory_limit"))
+                sizes.append(_read_number(statistics_file, "hierarchical_memory_limit"))
             limits += [MemoryLimit(size, "cgroup") for size in sizes]
         return min((limit for limit in limits if 0 < limit.size_bytes < _UNLIMITED_BYTES), default=MemoryLimit())
 

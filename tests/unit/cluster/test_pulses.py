@@ -1,12 +1,14 @@
 """Pulses renew exactly the leases that their heartbeats would, and an idle node wakes only for them."""
 
+from collections import Counter
+
 import pytest
 
 from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, ReplicaCluster
 from tests.sim import mutants, stale_pulses
 from wheelsched.model.keys import META_GROUP
-from wheelsched.raft import AppendResponse, HeartbeatResponse, Pulse, PulseResponse
+from wheelsched.raft import AppendResponse, HeartbeatResponse, Pulse, PulseResponse, Raft
 from wheelsched.runtime.naps import GRID_MS, PHASE_MS
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -134,3 +136,18 @@ async def test_five_voters_keep_their_own_instants_so_that_they_split_no_votes(m
         await cluster.advance(3_000)
         pulse_ms = [wall_ms for wall_ms, message in sent if type(message) is Pulse and message.sender == leader.node_id]
         assert (pulse_ms[-1] - pulse_ms[0]) % GRID_MS == 30
+
+
+async def test_an_idle_group_is_asked_for_work_once_a_second_and_a_lapse_is_still_reported_at_the_next_tick(monkeypatch):
+    async with ReplicaCluster(3) as cluster:
+        leader, settings = cluster.leader, cluster.replicas.settings
+        await cluster.advance(1_000)
+        asked, take_ready = Counter(), Raft.take_ready
+        monkeypatch.setattr(Raft, "take_ready", lambda raft: asked.update([raft]) or take_ready(raft))
+        await cluster.advance(2_000)
+        assert [asked[node.member(GROUP).raft] for node in cluster.nodes.values()] == [2, 2, 2]
+        cluster.isolate(leader)
+        await cluster.advance(5)
+        replica = leader.member(GROUP)
+        await cluster.advance(replica.lease_until_ms - leader.machine_clock.mono_ms() + settings.tick_ms)
+        assert replica.grace_until_ms

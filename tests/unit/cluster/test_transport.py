@@ -1153,12 +1153,12 @@ async def test_offset_and_round_trip_are_measured() -> None:
     clock, ahead = VirtualClock(START_MS), VirtualClock(START_MS + 1_000)
     one, two = Node(1, clock=clock, options=TransportOptions()), Node(2, clock=ahead, options=TransportOptions())
     async with running(one, two):
-        clock.advance(ms=50)
+        clock.advance(ms=100)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         await one.transport.request(2, "echo", b"", 5_000)
         seen = one.statistics_of(two)
-        assert seen.clock_offset_ms == 950  # one's clock went on by 50
+        assert seen.clock_offset_ms == 900  # one's clock went on by 100
         assert seen.round_trip_ms == 0
         assert one.transport.statistics().majority_offset_ms == 0, "of two, ours is as good as the other"
         assert not one.transport.statistics().is_clock_off

@@ -40,3 +40,13 @@ async def test_a_second_stall_is_overload_until_the_loop_has_been_quick_for_a_se
     assert lag.persists_above(500) and not lag.persists_above(1_500)
     await asyncio.sleep(1)
     assert not lag.persists_above(500)
+
+
+async def test_a_punctual_loop_is_sampled_less_often_until_it_lags(lag):
+    await asyncio.sleep(1)
+    assert lag.sample_count == 12
+    block_loop(1)
+    await asyncio.sleep(0.01)
+    before = lag.sample_count
+    await asyncio.sleep(0.5)
+    assert lag.sample_count - before == 10

@@ -190,7 +190,11 @@ class _ReplicaPlacer:
     def spreading_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the replica move that best spreads a data group over more zones or machines, or None if no move helps."""
         state, nodes = self._state, self._holders(row)
-        if len(nodes) >= len(self._least_crowding) or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]:
+        if (
+            not self._free(row)
+            or len(nodes) >= len(self._least_crowding)
+            or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]
+        ):
             return None
         if _next_demoted(state, row) or not (moves := _best_swaps(state, nodes, self._free(row))):
             return None

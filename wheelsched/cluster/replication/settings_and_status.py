@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, field
 
+import msgspec
+
 from wheelsched.cluster.replication.checksums import DIGEST_WINDOW
 from wheelsched.cluster.replication.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
 from wheelsched.raft import Configuration, FollowerReplicationMode, RaftConfig
@@ -75,8 +77,7 @@ class CopyProgress:
     remaining_s: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class FollowerReplicationStatus:
+class FollowerReplicationStatus(msgspec.Struct, frozen=True):
     """What a leader knows about one member of its group.
 
     `match`: the index of the last entry that the member is known to hold.
@@ -89,8 +90,7 @@ class FollowerReplicationStatus:
     copy: CopyProgress | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class LocalReplicaStatus:
+class LocalReplicaStatus(msgspec.Struct, frozen=True):
     """An immutable view of one group on this node.
 
     `leader`: None if no leader is known.

@@ -99,11 +99,11 @@ class ClockOffsets:
 
     def offset_ms(self, peer: int, *, wall_ms: int, mono_ms: int) -> int | None:
         """Return how far the peer's wall clock is ahead of this node's, or None if there is no recent sample."""
-        recent = [sample for sample in self._samples.get(peer, ()) if mono_ms - sample.at_mono_ms <= AGE_MS_MAX]
-        if not recent:
-            return None
-        best = min(recent, key=lambda sample: (sample.round_trip_ms, -sample.at_mono_ms))
-        return best.ahead_ms + mono_ms - wall_ms
+        best = None
+        for sample in self._samples.get(peer, ()):  # oldest first, so the latest of the quickest wins
+            if mono_ms - sample.at_mono_ms <= AGE_MS_MAX and (best is None or sample.round_trip_ms <= best.round_trip_ms):
+                best = sample
+        return None if best is None else best.ahead_ms + mono_ms - wall_ms
 
     def offsets_ms(self, *, wall_ms: int, mono_ms: int) -> dict[int, int]:
         """Return how far each peer's wall clock is ahead of this node's, ordered by raft id.

@@ -401,7 +401,7 @@ class TimerLoader:
         return _Read.SLICE if has_more else _Read.LAST_SLICE
 
     def _turn_of(self, key: tuple[int, int]) -> tuple[int, int]:
-        return TimingLane.FLEXIBLE if self._has_only_paced_rows(key) else key[0], self._last_slice.get(key, 0)
+        return TimingLane.FLEXIBLE if self._is_paced and self._has_only_paced_rows(key) else key[0], self._last_slice.get(key, 0)
 
     def _has_only_paced_rows(self, key: tuple[int, int]) -> bool:
         return self._is_paced.get(key, False) and key not in self._ahead
