@@ -264,7 +264,7 @@ class VirtualNode(Machine):
             on_replaced=node.on_replaced,
             before_entries=node.on_entries_due,
             accepts_vote=guard.accepts_vote,
-            doubt_ms=node.doubt_ms,
+            stamp=node.stamp,
             settings=self.cluster.replica_settings,
         )
 

@@ -145,7 +145,7 @@ async def open_alone(
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
                 before_entries=node.on_entries_due,
-                doubt_ms=node.doubt_ms,
+                stamp=node.stamp,
                 first_format=offered_format(settings),
                 settings=_replica_settings(settings, caches, voters_min=1, processes=1),
             )
@@ -259,7 +259,7 @@ async def open_member(
             membership.table,
             node.replicas,
             clock,
-            doubt_ms=node.doubt_ms,
+            doubt_ms=node.trusted_time.doubt_ms,
             on_sealed=membership.on_sealed,
             lag_max_ms=lambda: membership.standby_lag_max_ms,
         )
@@ -324,7 +324,7 @@ def _build_member(
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
             before_entries=node.on_entries_due,
             accepts_vote=guard.accepts_vote,
-            doubt_ms=node.doubt_ms,
+            stamp=node.stamp,
             first_format=_served_format(store),
             settings=_replica_settings(
                 settings, caches, voters_min=settings.cluster.replication_factor, processes=settings.cluster.processes

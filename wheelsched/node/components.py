@@ -362,9 +362,8 @@ class NodeComponents:
             return self.settings.node.id
         return next((peer.name for peer in self.network.statistics() if peer.node == node), str(node))
 
-    def doubt_ms(self) -> int:
-        """Return how far the wall time is ahead of the trusted time, for the next log entry."""
-        return self.trusted_time.doubt_ms()
+    def stamp(self) -> tuple[int, int]:
+        return self.trusted_time.stamp()
 
     def is_contended(self) -> bool:
         """Return whether this node is saturated, and has tenants who could delay each other."""

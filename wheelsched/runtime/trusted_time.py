@@ -110,6 +110,11 @@ class TrustedTime:
         doubt_ms = self.doubt_ms()
         return self._record.wall_ms, Doubt(doubt_ms, self._record.stepped_to_ms) if doubt_ms > 0 else Doubt()
 
+    def stamp(self) -> tuple[int, int]:
+        """Return the wall time and its `doubt_ms`. They come from one reading, so no step of the clock can fall between them."""
+        doubt_ms = self.doubt_ms()
+        return self._record.wall_ms, doubt_ms
+
     def latest_ms(self) -> int:
         """Return the later of the trusted and the wall time. A token stops working by it, and a period of keeping counts from it."""
         return max(self._clock.wall_ms(), self._record.wall_ms - self._doubted_ms() + self._clock.mono_ms() - self._mono_ms)

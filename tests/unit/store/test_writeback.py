@@ -4,7 +4,10 @@ import os
 
 import pytest
 
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys
 from wheelsched.store import writeback
+from wheelsched.store.rocks import RocksStore
 
 
 @pytest.fixture
@@ -40,3 +43,16 @@ def test_it_touches_no_file_on_a_system_without_the_call(tmp_path, monkeypatch):
     monkeypatch.setattr(writeback, "_sync_file_range", None)
     monkeypatch.setattr(writeback, "os", None)
     writeback.WalWriteback(tmp_path).start()
+
+
+def test_a_store_keeps_no_wal_file_open_after_a_check_of_the_disk_or_its_close(tmp_path, started):
+    store = RocksStore(tmp_path, StoreSettings())
+    for end in (store.check_disk, store.close):
+        store.write({keys.STATE: {b"a": b""}})
+        store.start_writeback()
+        store.sync_here()
+        file = store._writeback._file
+        assert os.fstat(file).st_ino == started.pop()
+        end()
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            os.fstat(file)
