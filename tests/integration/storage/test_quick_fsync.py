@@ -88,13 +88,15 @@ async def test_an_entry_is_applied_between_its_writeback_and_its_fsync(tmp_path,
         assert seen == [0, 1]
 
 
-async def test_the_rows_of_a_full_buffer_are_written_after_the_fsync(tmp_path, monkeypatch):
+async def test_the_rows_of_a_full_buffer_are_written_after_the_fsync_and_the_reply(tmp_path, monkeypatch):
     monkeypatch.setattr(group_commit, "QUICK_MS", 10**6)
     async with node_on_disk(tmp_path) as (node, syncs):
         monkeypatch.setattr(write_buffer, "ENTRIES_MAX", 1)
         events = []
         syncs.on_write, syncs.on_sync = lambda: events.append("write"), lambda: events.append("sync")
         await call(node, "POST", "/v1/jobs", LATER)
+        assert events == ["write", "sync"]
+        await asyncio.sleep(0)
         assert events == ["write", "sync", "write"]
 
 
