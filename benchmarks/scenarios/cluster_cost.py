@@ -143,7 +143,7 @@ def run_round(trees: Mapping[str, Path], given: argparse.Namespace, number: int)
                     3, tree, balanced=False, group_count=given.groups, settings=SETTINGS, prepare=use_system_clock, python=python_of(tree)
                 )
             )
-            for name, tree in list(trees.items())[:: -1 if number % 2 else 1]  # the one that starts first costs about 3% more
+            for name, tree in list(trees.items())[:: -1 if number % 2 else 1]  # the one that starts first costs a few per cent more
         }
         url, pids = stack.enter_context(replicated_postgres())
         os.sync()  # the measured fsyncs must not wait for the writes that set up the servers

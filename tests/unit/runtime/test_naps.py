@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap_end_ms, nap_ms, nap_s
+from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap, nap_end_ms, nap_ms, nap_s
 from wheelsched.runtime.wakeup import InterruptibleSleep
 
 NOON_MS = 1_800_000_000_000
@@ -71,3 +71,25 @@ def test_only_a_long_interruptible_sleep_ends_at_a_shared_instant_and_never_afte
         loop.run_until_complete(wait())
     assert max(delays_ms) == min(wait_ms, 1_000)
     assert ({(wall_ms + delay_ms) % GRID_MS for wall_ms, delay_ms in enumerate(delays_ms)} == {PHASE_MS}) is is_shared
+
+
+def test_naps_that_end_together_share_a_timer_and_one_can_be_cancelled(monkeypatch):
+    class RecordingLoop(uvloop.Loop):
+        __module__ = "uvloop"
+
+        def call_later(self, delay, *arguments):
+            delays_s.append(delay)
+            return self.call_soon(*arguments)
+
+    async def sleep():
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time_ns", lambda: (NOON_MS + PHASE_MS) * 1_000_000)
+            patch.setattr(time, "monotonic_ns", lambda: 0)
+            cancelled, *others = nap(0.2), nap(0.2), nap(0.25), nap(1)
+        cancelled.cancel()
+        await asyncio.gather(*others)
+
+    delays_s = []
+    with closing(RecordingLoop()) as loop:
+        loop.run_until_complete(sleep())
+        assert delays_s == [0.2, 1] and not loop.wheelsched_naps
