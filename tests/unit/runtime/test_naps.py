@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap, nap_end_ms, nap_ms, nap_s
+from wheelsched.runtime.naps import GRID_MS, PHASE_MS, nap, nap_by, nap_ms, nap_s
 from wheelsched.runtime.wakeup import InterruptibleSleep
 
 NOON_MS = 1_800_000_000_000
@@ -37,18 +37,30 @@ def test_a_step_of_the_wall_clock_only_moves_the_instants(monkeypatch, step_ms):
     async def plan():
         with monkeypatch.context() as patch:
             patch.setattr(time, "time_ns", lambda: (NOON_MS + step_ms) * 1_000_000)
-            return nap_s(1), nap_end_ms(VirtualClock(0), 1_000)
+            return nap_s(1)
 
-    length_s, end_ms = uvloop.run(plan())
-    assert (NOON_MS + step_ms + end_ms) % GRID_MS == PHASE_MS
-    assert 0.94 <= length_s == end_ms / 1_000 < 1.04
+    length_s = uvloop.run(plan())
+    assert (NOON_MS + step_ms + round(length_s * 1_000)) % GRID_MS == PHASE_MS
+    assert 0.94 <= length_s < 1.04
 
 
 def test_a_loop_that_may_run_on_virtual_time_ignores_the_wall_clock():
     async def plan():
-        return nap_s(0.25), nap_end_ms(VirtualClock(0), 250)
+        return nap_s(0.25)
 
-    assert asyncio.run(plan(), loop_factory=asyncio.SelectorEventLoop) == (0.25, 250)
+    assert asyncio.run(plan(), loop_factory=asyncio.SelectorEventLoop) == 0.25
+
+
+def test_a_nap_by_a_virtual_clock_ends_when_that_is_advanced():
+    async def sleep():
+        clock = VirtualClock(NOON_MS)
+        sleeper = asyncio.ensure_future(nap_by(clock, 3_600_250))
+        await asyncio.sleep(0)
+        assert clock.next_wake_ms() == NOON_MS + 3_600_250
+        clock.advance(ms=3_600_250)
+        await sleeper
+
+    uvloop.run(sleep())
 
 
 @pytest.mark.parametrize(("wait_ms", "is_shared"), [(500, False), (995, True), (1_000, True), (60_000, True)])
