@@ -153,7 +153,8 @@ class SimWorld(World):
 
     def deliver(self, message: AnyMessage) -> bool:
         node = self.nodes.get(message.to)
-        if self._profile.pulses and type(message) is Heartbeat and node and node.core and node.core.accept_pulse(message):
+        is_pulse = self._profile.pulses and type(message) is Heartbeat
+        if is_pulse and node and node.core and node.core.accept_pulse(message.sender, message.term, message.commit):
             self.send(node, HeartbeatResponse(message.group, message.to, message.sender, message.term, message.read_seq))
             return True
         arrived = super().deliver(message)
