@@ -31,7 +31,6 @@ from wheelsched.raft import (
     EntryKind,
     FollowerReplicationMode,
     Heartbeat,
-    HeartbeatResponse,
     InstallSnapshot,
     PersistedRaftState,
     PreVoteRequest,
@@ -197,10 +196,11 @@ def reads_at_once(self: RaftLeaderState) -> None:
         self._raft.answer_reads(self.reads.take_confirmed(self.reads.newest))
 
 
-def any_answer_confirms(self: RaftLeaderState, message: HeartbeatResponse) -> None:
-    _on_heartbeat_response(self, message)
-    if message.read_seq and self.has_committed_own:
-        self._raft.answer_reads(self.reads.take_confirmed(message.read_seq))
+def any_answer_confirms(self: RaftLeaderState, sender: int, read_seq: int) -> bool:
+    _on_heartbeat_response(self, sender, read_seq)
+    if read_seq and self.has_committed_own:
+        self._raft.answer_reads(self.reads.take_confirmed(read_seq))
+    return True
 
 
 def full_commit_in_heartbeats(self: Raft, message: Any) -> None:
@@ -279,13 +279,13 @@ def stale_refusals_count(self: Progress, index: int, hint: int) -> bool:
     return True
 
 
-def full_window_waits_for_ever(self: RaftLeaderState, message: HeartbeatResponse) -> None:
-    peer = self.peers.get(message.sender)
+def full_window_waits_for_ever(self: RaftLeaderState, sender: int, read_seq: int) -> bool:
+    peer = self.peers.get(sender)
     was_waiting = peer is not None and peer.is_waiting
     if peer is not None and was_waiting:
         peer.recent_active = True
-        return
-    _on_heartbeat_response(self, message)
+        return False
+    return _on_heartbeat_response(self, sender, read_seq)
 
 
 def keeps_lease(self: RaftLeaderState, to: int) -> None:

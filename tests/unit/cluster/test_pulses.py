@@ -151,3 +151,14 @@ async def test_an_idle_group_is_asked_for_work_once_a_second_and_a_lapse_is_stil
         replica = leader.member(GROUP)
         await cluster.advance(replica.lease_until_ms - leader.machine_clock.mono_ms() + settings.tick_ms)
         assert replica.grace_until_ms
+
+
+async def test_a_resting_node_answers_a_pulse_at_once_and_reports_at_once_that_it_was_deposed(monkeypatch):
+    async with ReplicaCluster(3) as cluster:
+        leader, replicas = cluster.leader, cluster.replicas
+        await cluster.advance((PHASE_MS - leader.machine_clock.wall_ms()) % GRID_MS + 1_020)
+        follower, term, sent = cluster.others(leader)[0], replicas.term_of(GROUP), record(cluster, monkeypatch)
+        deliver(follower, Pulse(META_GROUP, leader.node_id, follower.node_id, 0, [(GROUP, term, 0, 7)]))
+        assert [message.responses for _, message in sent] == [[(GROUP, term, 7)]]
+        deliver(leader, Pulse(META_GROUP, follower.node_id, leader.node_id, 0, [(GROUP, term + 1, 0, 1)]))
+        assert not leader.member(GROUP).leading
