@@ -87,7 +87,7 @@ async def rewind(node: Node, request: Request) -> Response:
     model = strict_json.decode(RewindRequest, request.body or b"{}")
     times_ms = await node.rewinds.find_ahead()
     data_at = format_instant(max(times_ms.values())) if times_ms else None
-    now, delay_s = format_instant(node.clock.wall_ms()), max(node.doubt_ms(), 0) / 1_000
+    now, delay_s = format_instant(node.clock.wall_ms()), max(node.trusted_time.doubt_ms(), 0) / 1_000
     if (times_ms or delay_s) and model.dry_run is not True:
         await node.rewinds.confirm()
         await node.audit.note(request.author, "", data_at or now)
