@@ -19,13 +19,13 @@ from benchmarks.harness.common import ROOT, Figure, report, running_node, tempor
 
 # Thousands of instructions a job, for CPython 3.11 and the default number of jobs. Each is about a tenth above the measured figure.
 BOUNDS: Final = {
-    "create, one blocking caller": 165,
-    "delay of a function": 290,
-    "delay of a Celery task": 1_400,
-    "create, one async caller": 190,
-    "create, 32 async callers": 72,
-    "create, 32 async callers with their own keys": 79,
-    "create in batches of 100": 58,
+    "create, one blocking caller": 172,
+    "delay of a function": 240,
+    "delay of a Celery task": 1_100,
+    "create, one async caller": 200,
+    "create, 32 async callers": 76,
+    "create, 32 async callers with their own keys": 83,
+    "create in batches of 100": 60,
     "work, 10 slots": 195,
     "work, 400 slots": 125,
 }
