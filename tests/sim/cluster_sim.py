@@ -232,6 +232,7 @@ class Simulation(World[SimNode]):
     def __post_init__(self) -> None:
         self.profile = Profile.draw(random.Random(f"profile {self.seed}"))
         self.rng = random.Random(f"schedule {self.seed}")
+        self.disk_rng = random.Random(f"disks {self.seed}")
         self.nodes: dict[int, SimNode] = {}
         self.log: deque[str] = deque(maxlen=100_000)
         self.jobs: dict[bytes, Job] = {}
@@ -279,6 +280,8 @@ class Simulation(World[SimNode]):
             for step in range(self.steps):
                 name, move = self.rng.choices([(name, move) for name, move, _ in moves], [weight for _, _, weight in moves])[0]
                 self.note(f"{step} {self.now_ms} {name}")
+                for node in self.nodes.values():  # In every fourth seed, a disk is often quick enough to sync on the event loop.
+                    node.store.is_quick = self.seed % 4 == 3 and not node.stalled_ms and self.disk_rng.random() < 0.7
                 await move()
                 await self.advance(self.rng.randint(0, self.profile.pace_ms))
             await self.heal()

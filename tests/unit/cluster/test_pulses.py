@@ -5,8 +5,9 @@ from collections import Counter
 import pytest
 
 from tests.harness.logs import quiet_logs
-from tests.harness.replica_cluster import GROUP, ReplicaCluster
+from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create
 from tests.sim import mutants, stale_pulses
+from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import AppendResponse, HeartbeatResponse, Pulse, PulseResponse, Raft
 from wheelsched.runtime.naps import GRID_MS, PHASE_MS
@@ -162,3 +163,14 @@ async def test_a_resting_node_answers_a_pulse_at_once_and_reports_at_once_that_i
         assert [message.responses for _, message in sent] == [[(GROUP, term, 7)]]
         deliver(leader, Pulse(META_GROUP, follower.node_id, leader.node_id, 0, [(GROUP, term + 1, 0, 1)]))
         assert not leader.member(GROUP).leading
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+async def test_a_write_on_a_leader_that_was_cut_off_fails_two_election_timeouts_after_it_steps_down(seed):
+    async with ReplicaCluster(3, seed=seed) as cluster:
+        leader, replicas = cluster.leader, cluster.replicas
+        cluster.isolate(leader)
+        batch = replicas.propose(GROUP, a_create(1))
+        await cluster.until(lambda: leader.member(GROUP).raft.leadership is None)
+        await cluster.advance(2 * replicas.settings.election_ms + 2 * replicas.settings.tick_ms)
+        assert isinstance(batch.future.exception(), OutcomeUnknown)
