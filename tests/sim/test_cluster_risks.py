@@ -21,6 +21,10 @@ def named(status):
 
 async def test_every_node_names_a_broken_link_and_only_its_ends_may_stop():
     async with open_zones(3, 3) as cluster:
+        for group, name in enumerate(cluster.names):  # An end that leads nothing would not be ready, because the other keeps its groups.
+            if not cluster.nodes[name].replicas.leads(group):
+                await cluster.call(name, "POST", f"/v1/cluster/groups/{group}:transfer", {"to": name})
+        await asyncio.sleep(2)
         cluster.cut(["n01"], ["n02"])
         await asyncio.sleep(12)
         statuses = [await cluster.call(name, "GET", "/v1/cluster") for name in cluster.names]

@@ -178,7 +178,7 @@ async def test_three_nodes_agree_and_say_when_one_is_not_counted(monkeypatch):
     in_memory(monkeypatch)
     monkeypatch.setattr(tenant_reports, "PAGE_BYTES", 1)
     async with cluster_of("n1", "n2", "n3") as cluster:
-        first, _, last = nodes = list(cluster.nodes.values())
+        first, _, last = nodes = [cluster.nodes[name] for name in ("n1", "n2", "n3")]
         for tenant in ("acme", "bolt"):
             await http.call(first, "PUT", f"/v1/tenants/{tenant}")
             await http.call(first, "PUT", "/v1/queues/q", {"late_after_s": 3}, Wheelsched_Tenant=tenant)
