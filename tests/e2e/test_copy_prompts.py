@@ -42,7 +42,7 @@ def run_in_terminal(arguments, typed):
         ("DEAD", ["--no-discard", "--json"], "", 0, 0, ["DEAD", "QUEUED"]),
         ("DEAD", ["--discard"], "", 0, 0, ["QUEUED"]),
         ("CANCELLED", [], "", 0, 0, ["CANCELLED", "QUEUED"]),
-        ("DEAD", [], "\n", 130, 1, ["DEAD"]),
+        ("DEAD", [], "\n", 1, 1, ["DEAD"]),
         ("DEAD", [], "y\nn\n", 0, 2, ["DEAD", "QUEUED"]),
     ],
 )

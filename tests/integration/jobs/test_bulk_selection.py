@@ -192,6 +192,7 @@ async def test_a_confirmation_covers_only_what_was_shown(command, call, monkeypa
         def confirm(question, **_):
             questions.append(question)
             later.extend(asyncio.run_coroutine_threadsafe(add_dead(node.client, 4), loop).result())
+            return True
 
         monkeypatch.setattr(click, "confirm", confirm)
         monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
