@@ -266,7 +266,7 @@ async def test_a_repeated_delivery_costs_no_attempt(monkeypatch):
     request, methods = CallNetwork.request, set()
 
     async def faulty(network, sender, to, method, body, timeout_ms):
-        if 2 in (sender, to) and method == "deliver":
+        if method == "deliver":
             methods.add(method)
             await request(network, sender, to, method, body, timeout_ms)
         return await request(network, sender, to, method, body, timeout_ms)

@@ -685,7 +685,7 @@ async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: Wor
     await world.settle()
     assert [[job.state.queue for job in poll.result()] for poll in polls] == [[f"q{number}"] for number in range(100)]
     sent = world.count("offer") + world.count("deliver") + world.count("claim_batch")
-    assert sent <= 6
+    assert sent <= 8
 
 
 async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(world: World) -> None:

@@ -46,6 +46,10 @@ async def why(cluster, job_id):
 async def test_a_job_says_that_it_waits_for_a_share_and_starts_once_the_missing_node_reports(code, monkeypatch):
     path, settings, limit = LIMITS[code]
     async with open_zones(3, GROUP_COUNT) as cluster:
+        for group, name in enumerate(cluster.names):  # A node that leads no group cannot be using the limit.
+            if leader_of(cluster, group) != name:
+                await cluster.call(name, "POST", f"/v1/cluster/groups/{group}:transfer", {"to": name})
+        await asyncio.sleep(2)
         await cluster.call("n01", "PUT", path, settings)
         job_id, waiting = await create(cluster, 0), leader_of(cluster, 0)
         await asyncio.sleep(1.5)
