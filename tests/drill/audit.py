@@ -211,17 +211,29 @@ def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
                     yield Finding("a step that cannot be saved ran again", job, step)
 
 
+def _has_too_many_runs(evidence: Evidence, job: str, runs: Sequence[Run]) -> bool:
+    """Return whether the runs exceed the job's retry policy, whose count starts again with each run that saves a new step."""
+    counted: list[Event] = []
+    for position, run in enumerate(runs):
+        own = [] if run.has("released") else [run.started]
+        counted += own
+        if own:
+            undone = evidence.redrives(job, before=run.started.index) + evidence.rewinds(after=counted[0].index, before=run.started.index)
+            if len(counted) > run.started.max_attempts * (1 + undone):
+                return True
+        # A worker may not learn that its step was saved, but then no later run starts that step.
+        if run.steps("saved") or run.steps("started").difference(*(later.steps("started") for later in runs[position + 1 :])):
+            counted = own
+    return False
+
+
 def retry_policies_held(evidence: Evidence) -> Iterator[Finding]:
     """5. No handler or receiver ran more often than its retry policy allows, and acknowledged work ran at most once."""
     for job, runs in evidence.runs.items():
-        counted = sorted((run.started for run in runs if run.started.max_attempts and not run.has("released")), key=lambda run: run.index)
-        if any(
-            count
-            > run.max_attempts * (1 + evidence.redrives(job, before=run.index) + evidence.rewinds(after=counted[0].index, before=run.index))
-            for count, run in enumerate(counted, 1)
-        ):
+        limited = sorted((run for run in runs if run.started.max_attempts), key=lambda run: run.started.index)
+        if _has_too_many_runs(evidence, job, limited):
             fault = next((f", after a fault ({event.fault})" for event in evidence.of_job[job] if event.kind == "fault"), "")
-            yield Finding(f"more runs than attempts{fault}", job, f"{len(counted)} runs, max_attempts {counted[0].max_attempts}")
+            yield Finding(f"more runs than attempts{fault}", job, f"{len(limited)} runs, max_attempts {limited[0].started.max_attempts}")
         # A handler that raises an error after acknowledging asks for its own retry.
         acknowledged = [run for run in runs if run.has("acknowledged") and run.outcome("ended") != "raised"]
         if len(acknowledged) > 1 + evidence.redrives(job, before=max(run.started.index for run in runs)):

@@ -62,6 +62,7 @@ CLEAN = [
 ]
 SUCCEEDED = [event("ended", 20, outcome="returned"), event("reported", 20, outcome="succeeded")]
 REJECTED = [step(20, "mail", "rejected"), event("ended", 20, outcome="raised"), event("reported", 20, outcome="retryable_failure")]
+NEW_STEP = [step(20, "mail", "started"), step(20, "mail", "saved")]
 ACKNOWLEDGED_TWICE = [event("acknowledged", 20), started(30, 3), event("acknowledged", 30)]
 
 
@@ -92,6 +93,8 @@ VIOLATIONS = [
     (4, "a saved step ran again", [step(20, "charge", "started")], []),
     (4, "a step that cannot be saved ran again", [*REJECTED, started(30, 3), step(30, "mail", "started")], []),
     (5, "more runs than attempts", [started(30, 3), started(40, 3)], []),
+    (5, "more runs than attempts", [*NEW_STEP, started(30, 3), started(40, 4), started(50, 5)], []),
+    (5, "more runs than attempts", [started(30, 3), step(30, "mail", "started"), started(40, 4), step(40, "mail", "started")], []),
     (5, "acknowledged work ran again", ACKNOWLEDGED_TWICE, []),
     (5, "acknowledged work ran again", [], [("transfers", "refund-1", 500)]),
     (6, "a correct handler's job died in invoices", [dead()], []),
@@ -160,6 +163,9 @@ ALLOWED = {
     "a claim that preceded the cancellation": [event("cancelled", attempt=3), started(30, 3)],
     "a stalled worker that records its run last": [started(40, 4, max_attempts=4), started(30, 3, max_attempts=4)],
     "a shutdown that uses no attempt": [event("released", 20), started(30, 2), started(40, 3)],
+    "a new step, which starts the count again": [*NEW_STEP, started(30, 3), started(40, 4)],
+    "a new step whose response was lost": [step(20, "mail", "started"), started(30, 3), started(40, 4)],
+    "a new step before a shutdown": [*NEW_STEP, event("released", 20), started(30, 2), started(40, 3), started(50, 4)],
     "a redrive": [event("fault", 20, fault=faults.BUG), started(30, 3), dead(), event("redriven"), started(40, 4)],
     "an error after an acknowledgement": [event("ended", 20, outcome="raised"), *ACKNOWLEDGED_TWICE],
     "a retry over a quota": [dead(queue="celery", error="celery.exceptions.Reject: wheelsched rejected the request: its limit is 1")],
