@@ -19,7 +19,7 @@ from typing import Any
 from tests.e2e.http_calls import wait_until
 from tests.formats import declarations
 from tests.formats.fixtures import FOLDER, back_up_continuously, pack, set_clock, single_node, three_nodes, use_release
-from tests.formats.story import START_MS, Caller, read_story, write_story
+from tests.formats.story import START, START_MS, Caller, read_story, write_story
 from tests.harness.process import NodeProcess
 from tests.harness.releases import ROOT, release_tree
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -64,6 +64,20 @@ def _rewind(node: NodeProcess, clock: Path) -> str:
     return job_id
 
 
+def _run_early(node: NodeProcess, clock: Path) -> str:
+    """Let a clock that is half an hour ahead start a schedule's run, and discard that run after the rewind. Return its scheduled time."""
+    api = Caller(node.start())
+    api.ok("PUT", "/v1/schedules/ran-early", {"cron": "40 9 * * *", "job_template": {"queue": "ran-early"}})
+    set_clock([clock], START_MS + 30 * 60_000)
+    (run,) = api.claim("ran-early")
+    api.end(run, "succeeded")
+    set_clock([clock], START_MS - 180_000)
+    wait_until(lambda: api.ok("GET", f"/v1/jobs/{run['job_id']}")["finished_at"] < START, timeout_s=90)
+    api.ok("POST", f"/v1/jobs/{run['job_id']}:discard", {"finished": True})
+    node.terminate()
+    return str(run["scheduled_for"])
+
+
 def record(format_version: int, tree: Path | None, target: Path, folder: Path) -> None:
     clock = folder / "clock"
     node = single_node(folder / "single", settings={"clock.offset_file": str(clock)})
@@ -73,6 +87,8 @@ def record(format_version: int, tree: Path | None, target: Path, folder: Path) -
         use_release(each, tree, format_version)
     try:
         rewound = {"rewound": _rewind(node, clock)} if format_version >= 8 else {}
+        if format_version >= 9:
+            rewound["early_run"] = _run_early(node, clock)
         for each in (node, *cluster.nodes.values()) if format_version >= 3 else ():
             back_up_continuously(each)
         set_clock([clock], START_MS - 60_000)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.http_calls import Http, wait_until
+from tests.formats.story_9 import begin_format_9, end_format_9, paths_of_format_9, write_format_9
 from tests.harness.forks import sdk_fork_server
 from tests.harness.releases import ROOT
 
@@ -93,6 +94,8 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
         held["replays"].append({"path": path, "key": key, "body": text, "answer": answer})
         return answer
 
+    if format_version >= 9:
+        begin_format_9(api, held)
     api.ok("PUT", "/v1/queues/mail", {"max_concurrency": 50, "rate_per_s": 1000, "lease_s": 90, "retention_s": 172_800})
     api.ok("POST", "/v1/queues/stopped:pause")
     api.create("stopped", payload="waits for a resume")
@@ -137,6 +140,10 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
         _write_format_8_options(api, held)
         _write_format_8_keys_and_parents(api, held)
         _write_format_8_schedules(api, held)
+    if format_version >= 9:
+        write_format_9(api, held)
+        api.run_application("start", tree, "application_9.py")
+        end_format_9(api, held)
     return held
 
 
@@ -363,7 +370,8 @@ def _write_format_8_schedules(api: Caller, held: dict[str, Any]) -> None:
 
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
     """Return the responses to every read that shows stored data, by path."""
-    paths = ["/v1/jobs?limit=1000", "/v1/queues", "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
+    queues = "/v1/queues?limit=1000" if format_version >= 9 else "/v1/queues"  # From format 9 on, they do not fit on a default page.
+    paths = ["/v1/jobs?limit=1000", queues, "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
     paths += [f"/v1/jobs?status={status}&limit=1000" for status in ("SCHEDULED", "QUEUED", "RUNNING", "DEAD", "CANCELLED")]
     paths += [f"/v1/schedules/{name}/runs" for name in (*held["puts"], "manual")]
     for job in api.ok("GET", paths[0])["jobs"]:
@@ -384,4 +392,6 @@ def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[s
         ]
     if format_version >= 7:
         paths += [f"/v1/schedules/{name}" for name in held["lines"]]
+    if format_version >= 9:
+        paths += paths_of_format_9(held)
     return {path: api.ok("GET", path) for path in paths}
