@@ -18,6 +18,10 @@ from wheelsched.core.blob_refs import media_type_of
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
+pytest.register_assert_rewrite("tests.formats.checks_9")
+
+from tests.formats import checks_9  # noqa: E402
+
 SOURCES = [(version, source) for version in RECORDED for source in ("directory", "backup", "continuous")[: 3 if version >= 3 else 2]]
 # CI opens every directory and backup, and runs each later stage once for each format. `make release-check` runs more combinations.
 IS_THOROUGH = bool(os.environ.get("WHEELSCHED_TEST_ALL"))
@@ -163,6 +167,8 @@ def check_work_goes_on(api, held):
         check_options_hold(api, held)
         check_keys_and_parents_hold(api, held)
         check_deleted_runs_and_schedules_are_remembered(api, held)
+    if "waiter" in held:
+        checks_9.check_work_goes_on(api, held)
 
 
 def delay_after_a_failure_s(api, claimed):
@@ -247,6 +253,8 @@ def check_timers_fired_once(api, held):
         assert api.claim("changed")[0]["payload"] == "new"
         assert {job["labels"]["task"] for job in api.claim("shared-key", 2)} == {"index", "preview"}
         assert parse_instant(api.claim("local")[0]["scheduled_for"]) == parse_instant("2027-01-05T10:00:00Z")
+    if "waiter" in held:
+        checks_9.check_timers_fired_once(api, held)
     if "rewound" in held:
         assert api.claim("rewound")[0]["job_id"] == held["rewound"]
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
@@ -263,6 +271,7 @@ def check_applications_finish(api, held):
         "ledger": "application_5.py",
         "spread": "application_6.py",
         "lines": "application_7.py",
+        "waiter": "application_9.py",
     }
     for added_with_it, program in programs.items():
         if added_with_it in held:
@@ -276,6 +285,8 @@ def check_purged(api, held):
         wait_until(lambda: not api.ok("GET", "/v1/jobs?queue=retained")["jobs"], timeout_s=90, every_s=0.2)
         statuses = {name: api.call("GET", f"/v1/jobs/{job_id}")[0] for name, job_id in held["retained"].items()}
         assert statuses == {"shorter": 404, "dead": 404, "longer": 200}
+    if "waiter" in held:
+        checks_9.check_purged(api, held)
 
 
 def check_formats(api):
@@ -321,6 +332,8 @@ def test_a_single_node(format_version, source, tmp_path, call):
         check_work_goes_on(api, held)
         api.ok("POST", "/v1/clock:advance", {"by_s": 7_200})
         check_timers_fired_once(api, held)
+        if "waiter" in held:
+            checks_9.check_single_node_deletes(api, held, node.data_dir)
         # A restore copies the applications' payloads as it does any other, and the test of a split runs them after one.
         if source == "directory" or (IS_THOROUGH and format_version == RECORDED[-1]):
             check_applications_finish(api, held)
