@@ -135,8 +135,8 @@ class Trial:
         expected = [f"{name}.{retry}" for name, (_, ending) in self.tasks.items() for retry in range(1 + (ending == "retry"))]
         if sorted(name for name, _ in jobs) != sorted(expected):
             yield f"there are {len(jobs)} jobs for {len(expected)} messages"
-        # Celery finishes a fork that the signal has interrupted. The new process outlives the pool, and may still read a task.
-        excuses = self.plan.slots if is_killed else before["fork during a cold shutdown"]
+        # A signal during a fork breaks the pool's stop. Each new process may then hold a task, and nobody learns whether it has read it.
+        excuses = self.plan.slots if is_killed or before["fork during a cold shutdown"] else 0
         for name, job in jobs:
             (is_late, ending), starts = self.tasks[job.job_key], after[f"start {name}"]
             # A cold shutdown can stop a task before its first line or after its last, so there the pool's callbacks are the evidence.
