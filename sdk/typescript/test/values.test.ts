@@ -64,7 +64,8 @@ test("a Map in place of an object of options is rejected", async (t) => {
   assert.ok(node.requests.every(({ method }) => method === "GET"));
 });
 
-test("Temporal's times and durations are converted", async (t) => {
+// Node.js can be built without Temporal, as conda-forge's is. The SDK does not need it.
+test("Temporal's times and durations are converted", { skip: !("Temporal" in globalThis) }, async (t) => {
   const node = await fakeNode(t, () => ({ body: { job_id: "job_1" } }));
   const { jobs } = clientOf(t, node.url);
   const berlin = Temporal.ZonedDateTime.from("2027-03-01T09:00[Europe/Berlin]");
