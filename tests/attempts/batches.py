@@ -21,6 +21,7 @@ JOBS_PER_SEED = 40
 RETRY = generated.RETRY | {"max_attempts": 20}
 FORMS = ("awaitables", "gather", "full_list", "nothing")  # These are methods of `Worker`, and the names of their queues.
 FAILURES = {"error": Declined, "retry": Retry, "fatal": Fatal}
+SENT = "sent"  # After a stop, a listed None means that the job is unfinished.
 
 
 @dataclass
@@ -85,7 +86,7 @@ class Worker(generated.Worker):
             case.given_to = self
 
     def give(self, job, outcome):
-        if outcome is None or isinstance(outcome, Fatal):
+        if outcome in (None, SENT) or isinstance(outcome, Fatal):
             case = self.cases[job.payload]
             job.state.given.append(case) if self.has_hook else self.commit([], [case])
         return outcome
@@ -137,7 +138,8 @@ class Worker(generated.Worker):
         with suppress(asyncio.CancelledError):
             for job in jobs:
                 try:
-                    outcomes.append(await self.send(job))
+                    await self.send(job)
+                    outcomes.append(SENT)
                 except Exception as error:
                     outcomes.append(error)
         return list(map(self.give, jobs, outcomes + [Stopped()] * (len(jobs) - len(outcomes))))

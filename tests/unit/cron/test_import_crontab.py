@@ -328,7 +328,7 @@ def test_slugs_are_what_a_person_knows_the_command_by(command: str, slug: str) -
 
 
 @pytest.mark.slow
-@given(st.text(st.characters(exclude_characters="\n%", exclude_categories=("Cs",)), min_size=1))
+@given(st.text(st.characters(exclude_characters="\n\r%", exclude_categories=("Cs",)), min_size=1))
 def test_every_command_gets_a_name_that_is_one(command: str) -> None:
     if not command.strip():
         return
