@@ -23,9 +23,9 @@ public class Main {
         var create = new JobCreate().queue(queue).payload(Map.of("id", 9007199254740993L)).putLabelsItem("task", "send").delayS(600.0);
         String id = jobs.jobsCreate(create, null).getJobId();
 
-        jobs.jobsPatch(id, new JobPatch().delayS(31_000_001.0), null);
+        jobs.jobsPatch(id, new JobPatch().delayS(31_000_001.0), null, null);
         Job postponed = jobs.jobsGet(id, null, null);
-        jobs.jobsRun(id, null);
+        jobs.jobsRun(id, null, null);
 
         var claim = new ClaimRequest().waitS(30.0);
         var succeeded = Completion.OutcomeEnum.SUCCEEDED;
@@ -49,7 +49,7 @@ public class Main {
         for (String[] command : json.readValue(args[1], String[][].class)) {
             switch (command[0]) {
                 case "lifecycle" -> System.out.println(json.writeValueAsString(lifecycle(command[1])));
-                case "JobPatch" -> jobs.jobsPatch(command[1], set(new JobPatch(), command[2], command[3]), null);
+                case "JobPatch" -> jobs.jobsPatch(command[1], set(new JobPatch(), command[2], command[3]), null, null);
                 case "SchedulePatch" -> schedules.schedulesPatch(command[1], set(new SchedulePatch(), command[2], command[3]), null);
                 case "QueuePatch" -> new QueuesApi(client).queuesPatch(command[1], set(new QueuePatch(), command[2], command[3]));
                 case "TenantPatch" -> new TenantsApi(client).tenantsPatch(command[1], set(new TenantPatch(), command[2], command[3]));
