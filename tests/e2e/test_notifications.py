@@ -19,7 +19,7 @@ from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.command_workers import command_worker, wait_finished
 from tests.harness.inboxes import WEBHOOK_SECRET, chat_server, mail_server
-from tests.harness.releases import release_tree
+from tests.harness.releases import RELEASES, release_tree
 from wheelsched.client import Client
 from wheelsched.core.problems import PROBLEMS
 from wheelsched.core.tokens import new_token
@@ -33,9 +33,9 @@ OVERLOAD = [f"--ignore={code}" for code in ("node-degraded", "disk-slow", "clock
 
 
 class Site:
-    """Nodes with TLS and tokens, of which the first `old_count` run 0.7.0, and the tenant `acme`."""
+    """Nodes with TLS and tokens, of which the first `old_count` run `old_release`, and the tenant `acme`."""
 
-    def __init__(self, folder, call, stack, size, old_count=0, settings=None):
+    def __init__(self, folder, call, stack, size, old_count=0, settings=None, old_release=RELEASES[-1]):
         self.folder, self.call, self.authority = folder, call, Authority(folder)
         (folder / "admin").write_text(new_token())
         settings = {"auth.mode": "token", "auth.admin_token_file": folder / "admin", **(settings or {})}
@@ -45,7 +45,7 @@ class Site:
             self.nodes[0].settings = {key: value for key, value in self.nodes[0].settings.items() if not re.match("cluster|node", key)}
             cluster.write_file({"cluster": {"group_count": 4}, "http": {"port": cluster.http_ports["n1"]}})
         for node in self.nodes[:old_count]:
-            node.release = release_tree("ce998c4c")
+            node.release = release_tree(old_release)
         stack.callback(cluster.kill)
         cluster.start()
         self.url = ",".join(node.url for node in self.nodes)
@@ -194,7 +194,7 @@ def test_this_check_works_on_nodes_of_0_7_0_and_shares_its_state_with_that_relea
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (1, "")
 
-    site = open_site(size, size)
+    site = open_site(size, size, old_release="ce998c4c")
     client, overdue = site.client, ("--overdue", "1s", "--confirm", 0)
     site.fail()
     check_with_0_7_0()
