@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.blocking_allowed, pytest.mark.linux]
 def started(monkeypatch):
     """The directories in which a stand-in would have started."""
     started = []
+    monkeypatch.setattr(stand_in, "has_rocksdict", lambda: True)  # The newest Python may lack it.
     monkeypatch.setattr(stand_in, "_start", started.append)
     return started
 

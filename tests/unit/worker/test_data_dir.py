@@ -13,6 +13,12 @@ from wheelsched.worker.own_node import running_own_node
 pytestmark = pytest.mark.blocking_allowed
 
 
+@pytest.fixture(autouse=True)
+def has_rocksdict(monkeypatch):
+    """The newest Python may lack it, and that error comes first. These tests open no database."""
+    monkeypatch.setattr("wheelsched.worker.own_node.has_rocksdict", lambda: True)
+
+
 @pytest.mark.parametrize("make", [Client, App, lambda **options: WorkerOptions.of(options)])
 @pytest.mark.parametrize(
     ("path", "error"),
