@@ -82,11 +82,15 @@ class Evidence:
         self.of_kind: dict[str, list[Event]] = defaultdict(list)
         self.of_job: dict[str, list[Event]] = defaultdict(list)
         self.runs: dict[str, list[Run]] = defaultdict(list)  # by job, in the order in which they were claimed
+        self._redriven_at: dict[str, list[int]] = defaultdict(list)
         latest: dict[tuple[str, int], Run] = {}
         for event in events:
             self.of_kind[event.kind].append(event)
             self.of_job[event.job].append(event)
-            if event.kind == "started":
+            if event.kind == "redriven":
+                for job in (event.job, *(event.children or ())):
+                    self._redriven_at[job].append(event.index)
+            elif event.kind == "started":
                 latest[event.job, event.token] = Run(event)
                 self.runs[event.job].append(latest[event.job, event.token])
             elif run := latest.get((event.job, event.token)):
@@ -96,8 +100,8 @@ class Evidence:
             runs.sort(key=lambda run: run.started.token if run.started.is_fenced else 0)
 
     def redrives(self, job: str, *, after: int = -1, before: int) -> int:
-        """Return how often a job was redriven between two positions in the record."""
-        return sum(event.kind == "redriven" and after < event.index < before for event in self.of_job[job])
+        """Return how often a job was redriven, alone or with its parent, between two positions in the record."""
+        return sum(after < index < before for index in self._redriven_at[job])
 
     def rewinds(self, *, after: int, before: int) -> int:
         """Return how many restores and forced promotions lie between two positions in the record."""
@@ -171,9 +175,11 @@ def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
     for event in evidence.of_kind["backfilled_again"]:
         if later.started.job in event.jobs and earlier.started.index < event.index < later.started.index:
             return BACKFILL
+    if earlier.outcome("reported") == "succeeded":
+        return None
     if evidence.redrives(later.started.job, after=earlier.started.index, before=later.started.index):
         return "redrive"
-    if earlier.outcome("reported") in ("succeeded", "fatal_failure", "cancelled"):
+    if earlier.outcome("reported") in ("fatal_failure", "cancelled"):
         return None
     if earlier.has("released"):
         return "wait" if earlier.is_in_wait() else "graceful shutdown"

@@ -87,8 +87,10 @@ class Operator:
                     self._record.add("dead", **facts, error=error[:300], max_attempts=max_attempts, timeouts=timeouts)
                 if job.queue not in NOT_REDRIVEN and not only_record:
                     count += 1
-                    self._record.add("redriven", **facts)
                     with suppress(WheelschedError):  # the next round tries again
+                        # A summary takes its dead invoices along, and one that is still running may have died by then.
+                        children = self.jobs(client, parent=job.job_id) if job.queue == "summaries" else []
+                        self._record.add("redriven", **facts, children=[each.job_id for each in children if each.status != "SUCCEEDED"])
                         client.jobs.redrive(job.job_id)
         return count
 

@@ -33,7 +33,8 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
 | `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |
-| `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
+| `redriven` | `job`, `queue`, `children` | The operator redrove it, and with it those of these children that were dead. |
+| `unfinished` | `job`, `queue`, `error` | The operator gave up. |
 | `stalled` | `job`, `queue` | It did not start in the quiet phase, although a worker was waiting. |
 | `rewound` | | A restore or a forced promotion took the cluster back in time. |
 | `warned` | `name`, `text` | A process logged this warning or error in the healthy phase. |

@@ -62,6 +62,7 @@ CLEAN = [
 ]
 SUCCEEDED = [event("ended", 20, outcome="returned"), event("reported", 20, outcome="succeeded")]
 REJECTED = [step(20, "mail", "rejected"), event("ended", 20, outcome="raised"), event("reported", 20, outcome="retryable_failure")]
+FATAL = [event("ended", 20, outcome="raised"), event("reported", 20, outcome="fatal_failure")]
 NEW_STEP = [step(20, "mail", "started"), step(20, "mail", "saved")]
 ACKNOWLEDGED_TWICE = [event("acknowledged", 20), started(30, 3), event("acknowledged", 30)]
 
@@ -86,6 +87,8 @@ VIOLATIONS = [
     (3, "started after its cancellation", [event("cancelled", attempt=2), started(30, 3)], []),
     (3, "started after its cancellation", [event("cancelled", job=None, reference=INVOICE, attempt=0), started(30, 3)], []),
     (4, "ran again after a confirmed outcome", [*SUCCEEDED, started(30, 3)], []),
+    (4, "ran again after a confirmed outcome", [*SUCCEEDED, event("redriven", job="parent", children=["job_1"]), started(30, 3)], []),
+    (4, "ran again after a confirmed outcome", [*FATAL, event("redriven", job="parent", children=["job_2"]), started(30, 3)], []),
     (4, "idempotency key changed", [started(30, 3, key="key_2")], []),
     (4, "idempotency key changed", [*SUCCEEDED, event("rewound", job=None), started(30, 1, key="key_2")], []),
     (4, "fencing token repeated", [started(20, 2)], []),
@@ -167,6 +170,7 @@ ALLOWED = {
     "a new step whose response was lost": [step(20, "mail", "started"), started(30, 3), started(40, 4)],
     "a new step before a shutdown": [*NEW_STEP, event("released", 20), started(30, 2), started(40, 3), started(50, 4)],
     "a redrive": [event("fault", 20, fault=faults.BUG), started(30, 3), dead(), event("redriven"), started(40, 4)],
+    "a parent's redrive": [*FATAL, event("redriven", job="parent", children=["job_1"]), started(30, 3)],
     "an error after an acknowledgement": [event("ended", 20, outcome="raised"), *ACKNOWLEDGED_TWICE],
     "a retry over a quota": [dead(queue="celery", error="celery.exceptions.Reject: wheelsched rejected the request: its limit is 1")],
     "acknowledged work whose worker was lost": [dead(queue="transfer", error="worker_lost: the lease expired")],
