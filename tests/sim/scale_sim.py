@@ -13,7 +13,7 @@ import json
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
 from typing import Any, Final
@@ -258,9 +258,19 @@ class Load:
         return await self._phase(asyncio.gather(*map(enqueue, self._producers)))
 
     async def during(self, event: Awaitable[None], *, rate: float) -> Phase:
-        """Enqueue `rate` single jobs a second for each node until `event` is over."""
+        """Enqueue `rate` single jobs a second for each node until `event` is over.
+
+        The traffic leaves out the wait for the last jobs, because one lost lease would add many seconds of idle messages.
+        """
         happening = self.spawn(event)
-        return await self._phase(self._produce(rate, 1, lambda _sent: not happening.done()))
+        before = after = self._cluster.traffic()
+
+        async def produce() -> None:
+            nonlocal after
+            await self._produce(rate, 1, lambda _sent: not happening.done())
+            after = self._cluster.traffic()
+
+        return replace(await self._phase(produce()), traffic=after.since(before))
 
 
 class Executor:
