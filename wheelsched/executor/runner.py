@@ -25,6 +25,7 @@ from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMes
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.blobs import BlobReadsBusy, BlobStoreDown
 from wheelsched.executor.connections.connect_ahead import ConnectAhead
+from wheelsched.executor.connections.handshake_backlog import HandshakeBacklog
 from wheelsched.executor.connections.progress import HttpRequestProgress
 from wheelsched.executor.connections.server_turns import ServerBusy
 from wheelsched.executor.held_reports import HeldReports
@@ -49,6 +50,8 @@ _BEAT_INTERVAL_S_MAX: Final = 5.0
 CANCEL_GRACE_S: Final = 30.0
 # An empty claim that returns within this share of its wait did not long-poll, so the next claim backs off.
 _EMPTY_POLL_SHARE: Final = 0.1
+# How long a claim waits for precise jobs while flexible ones are held back, before the handshakes are counted again.
+_BEHIND_WAIT_S: Final = 0.03
 # The sizes of the two concurrent claims. The first determines throughput: each claim waits for an fsync and for two event loops, so a
 # worker's usual 100 would cap the rate. With many more, requests would queue in this loop while holding concurrency slots, which tenants
 # share evenly and not by weight. The second claim keeps a job from waiting for the round trip of one that became due just before it.
@@ -114,6 +117,7 @@ class Executor:
         self._held_reports = HeldReports(self._reporter.submit, lambda: time.time_ns() // 1_000_000)
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
+        self._handshakes = HandshakeBacklog()
         self._requeues = asyncio.Semaphore(_REQUEUES_MAX)
         # The callbacks in flight, by lease token. An entry stays until the node has accepted its outcome.
         self._calls: dict[str, _InFlightCallback] = {}
@@ -166,8 +170,10 @@ class Executor:
                 continue
             asked_at_s = time.monotonic()
             self._asked_count += capacity
+            is_behind = await self._is_behind()
+            wait_s = _BEHIND_WAIT_S if is_behind else WAIT_S
             # A crowd's extra claims must not fill this process with flexible calls just before the crowd is due.
-            jobs = await self._claim_once(capacity, precise_only=until_s < math.inf)
+            jobs = await self._claim_once(capacity, wait_s, precise_only=is_behind or until_s < math.inf)
             self._asked_count -= capacity
             if self._stopping.is_set():
                 await self._release(jobs)
@@ -178,16 +184,22 @@ class Executor:
                         self._begin(job, work)
                         continue
                 self._reporter.submit(_internal_failure(job.lease_token))
-            if jobs or time.monotonic() - asked_at_s >= WAIT_S * _EMPTY_POLL_SHARE:
+            if jobs or time.monotonic() - asked_at_s >= wait_s * _EMPTY_POLL_SHARE:
                 failures = 0
                 continue
             failures += 1
             await self._wait_stopping(self._backoff.wait_s(failures, self._rng))
 
-    async def _claim_once(self, jobs_max: int, *, precise_only: bool) -> Sequence[ClaimedCallback | UndecodableCallbackJob]:
+    async def _is_behind(self) -> bool:
+        if not self._handshakes.is_full(time.monotonic()):
+            return False
+        await asyncio.sleep(0)  # the calls that have just been claimed may find open connections
+        return self._handshakes.is_full(time.monotonic())
+
+    async def _claim_once(self, jobs_max: int, wait_s: float, *, precise_only: bool) -> Sequence[ClaimedCallback | UndecodableCallbackJob]:
         with LogAndSuppressErrors("callback claim"):
             try:
-                return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max, precise_only=precise_only)
+                return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max, precise_only=precise_only, wait_s=wait_s)
             except WheelschedError as error:
                 log.warning("claim_failed", error=str(error), code=error.code)
         return ()
@@ -196,6 +208,8 @@ class Executor:
         interval_s = renewal_interval_ms(int(self._lease_s(job) * 1000)) / 1000
         call = _InFlightCallback(job, interval_s, time.monotonic() + min(interval_s, _FIRST_BEAT_S), HttpRequestProgress(job.tenant))
         self._calls[job.lease_token] = call
+        if job.may_wait and job.target.url.lower().startswith("https:"):
+            self._handshakes.add(call.progress, time.monotonic())
         call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
 
     @staticmethod

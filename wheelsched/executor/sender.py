@@ -168,6 +168,7 @@ class CallbackSender:
                 async with asyncio.timeout(job.timeout_s):
                     result = await self._call(job, progress)
             finally:
+                progress.has_ended = True
                 progress.end_turn()
                 self._sharing.end(host)
         except (BlobReadsBusy, ServerBusy):

@@ -8,6 +8,7 @@ import itertools
 import os
 import pkgutil
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -27,6 +28,7 @@ from wheelsched.api import ExecutorProcessPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.executor.connections import handshake_backlog
 from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
@@ -112,6 +114,18 @@ async def test_no_more_is_claimed_than_there_is_room_for(tmp_path: Path) -> None
         await node.until(lambda: len(held) == 7)
         held[-1].write(OK)
     assert len(node.ends) == 7 and max(claim["max"] for claim in node.claims) == 3
+
+
+@pytest.mark.slow
+async def test_flexible_jobs_stay_on_the_node_while_many_handshakes_are_under_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshake_backlog, "COUNTED_S", 60)
+    count = handshake_backlog.TENANTS_MAX
+    async with FakeNode(tmp_path) as node, executing(node):
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            url = f"https://127.0.0.1:{silent.getsockname()[1]}/"
+            await node.give(*(a_callback(url, number=number, tenant=f"t{number}", may_wait=True) for number in range(count)))
+            await node.until(lambda: any("precise_only" in claim for claim in node.claims))
+        await node.until(lambda: len(node.ends) == count and "precise_only" not in node.claims[-1])
 
 
 @pytest.mark.slow

@@ -38,6 +38,7 @@ class HttpRequestProgress:
     turn_timer: asyncio.TimerHandle | None = None
     connect_limit: asyncio.Timeout | None = None
     hops_left: int = 0  # until a new connection has reached the receiver, which ends `connect_limit`
+    has_ended: bool = False
     was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
     addresses: Addresses | None = None  # from the one lookup that a new connection and its turn share
     refused: str = ""
