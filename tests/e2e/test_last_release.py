@@ -38,8 +38,8 @@ def guides_to_run():
     except pytest.skip.Exception:
         return ["README.md"]  # Its test then reports why the release is missing.
     todays = examples_of(*user_pages())
-    changed = {page for page in recording()["guides"] if not examples_of(tree / page) <= todays}
-    return [page for page in sorted({"README.md", *changed}) if not has_upgrade_step(page)]
+    changed = {page for page in recording(tree / "tests/public")["guides"] if not examples_of(tree / page) <= todays}
+    return [page for page in sorted({"README.md", *changed}) if not has_upgrade_step(page, even_if_released=True)]
 
 
 @pytest.mark.parametrize("page", guides_to_run())

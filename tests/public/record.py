@@ -48,8 +48,8 @@ SDK = tuple(f"wheelsched.{module}" for module in MODULES)
 INSTANTIATED = ("AsyncClient", "Client", "App", "TestNode")
 
 
-def recording() -> dict[str, Any]:
-    (path,) = FOLDER.glob("*.json")
+def recording(folder: Path = FOLDER) -> dict[str, Any]:
+    (path,) = folder.glob("*.json")
     return json.loads(path.read_text(encoding="utf-8"))
 
 
