@@ -170,6 +170,7 @@ import asyncio
 from wheelsched.client import AsyncClient
 
 async def main():
+    asyncio.get_running_loop().slow_callback_duration = float("inf")  # On a busy machine, any callback can be reported as slow.
     async with AsyncClient(timeout_s=120, enqueue_timeout_s=120) as client:
         jobs = await asyncio.gather(*(client.jobs.create("scripts") for _ in range(3)))
         assert (await client.jobs.get(jobs[0].job_id)).status == "QUEUED"
