@@ -119,7 +119,9 @@ def test_a_step_must_give_the_name_in_backticks(text, is_allowed):
 
 
 def test_the_steps_of_a_released_version_allow_nothing():
-    assert not has_upgrade_step("payload", changelog_with("### Upgrade steps\n\n- Remove `payload`.", status=""))
+    changelog = changelog_with("### Upgrade steps\n\n- Remove `payload`.", status="")
+    assert not has_upgrade_step("payload", changelog)
+    assert has_upgrade_step("payload", changelog, even_if_released=True)
 
 
 @pytest.mark.parametrize(
