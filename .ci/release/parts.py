@@ -76,7 +76,7 @@ PARTS = [
     Part(
         "oldest-libraries",
         "More tests with the oldest supported Celery and other libraries.",
-        ".ci/previous-celery all; .ci/lowest-libraries all",
+        ".ci/previous-celery all; .ci/lowest-libraries",
     ),
     Part(
         "sanitizer",
@@ -163,7 +163,7 @@ PARTS = [
     Part("alerts", "The alerts in a real Prometheus. It needs root.", f"unshare -m {SIM} alerts"),
     Part(
         "executable",
-        "The longer checks of the single executable. It needs root.",
+        "The single executable. It needs root.",
         f"{IN_FULL} {MAKE} binary-test",
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,

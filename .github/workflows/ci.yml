@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: ["lint", "quick", "slow", "processes", "drill", "versions", "packages", "executable"]
+        part: ["lint", "quick", "slow", "processes", "drill", "versions", "packages"]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:

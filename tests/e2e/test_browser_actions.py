@@ -526,6 +526,7 @@ async def test_a_schedule_stores_what_its_preview_shows_and_merges_with_other_ch
     await expect_error(page, "Name", "A schedule named nightly exists.")
 
 
+@pytest.mark.soak
 async def test_a_queues_form_shows_errors_and_conflicts_beside_their_fields(page, tenant):
     client, open_at = tenant
     await client.queues.put("mail", retention_s=60, retry={"max_attempts": 5, "initial_backoff_s": 3})

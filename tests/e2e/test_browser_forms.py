@@ -222,6 +222,7 @@ async def test_attempts_that_follow_from_the_delays_keep_doing_so(page, node):
 
 
 @pytest.mark.parametrize("action", ["edit-queue", "edit-schedule", "edit-job"])
+@pytest.mark.soak
 async def test_a_form_says_that_a_period_and_a_number_of_attempts_replace_each_other(page, node, action):
     path = await EDITED[action](node, DELAYS)
     for typed, text, cleared, stored in (("Or retry for", "2h", "Attempts", [7_200]), ("Attempts", "4", "Or retry for", [])):
@@ -345,6 +346,7 @@ async def test_an_error_outlasts_the_preview_that_saving_starts(page, node):
         ("edit-queue", {"First backoff": "1h", "Longest backoff": "2m"}, "(2 minutes) limits every delay, but is below “First backoff”"),
     ],
 )
+@pytest.mark.soak
 async def test_an_error_uses_the_label_and_the_units_of_its_field(page, node, action, typed, message):
     await node.client.queues.put("mail")
     form = await open_form(page, node, "queues/mail", action)
@@ -364,6 +366,7 @@ async def test_exact_delays_show_that_they_have_no_longest_backoff(page, node):
 
 
 @pytest.mark.parametrize("history", ["new", "retried", "snoozed", "released", "redriven"])
+@pytest.mark.soak
 async def test_a_queued_job_offers_changes_only_if_the_node_accepts_them(page, node, history):
     job = await node.client.jobs.create("q")
     if history != "new":

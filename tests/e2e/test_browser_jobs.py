@@ -51,6 +51,7 @@ async def expect_previews(page: Page, *payloads: object) -> None:
     await expect(page.locator(".preview")).to_have_text([str(payload) for payload in payloads])
 
 
+@pytest.mark.soak
 async def test_the_overview_leads_to_the_job_that_blocks_a_key(node: TestNode, page: Page) -> None:
     await node.client.queues.set("ledger", ordered_keys=True)
     holder, _ = [await node.client.jobs.create("ledger", number, job_key="ada") for number in range(2)]
@@ -197,6 +198,7 @@ async def test_breakers_and_sinks_show_their_state_and_a_breaker_is_reset(node: 
     await user.sees(f"{DOWN} closed")
 
 
+@pytest.mark.soak
 async def test_the_pages_pass_axe(node: TestNode, page: Page) -> None:
     found = []
     for address, text in (await developer_pages(node)).values():

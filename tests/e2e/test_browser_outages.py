@@ -59,6 +59,7 @@ async def cluster(page, monkeypatch):
         yield cluster
 
 
+@pytest.mark.soak
 async def test_every_page_names_a_hold_and_none_blames_the_workers(page, tmp_path):
     (tmp_path / "admin").write_text(ADMIN)
     settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "admin")}}

@@ -168,6 +168,7 @@ async def test_the_rows_of_the_previous_filter_cannot_be_selected(page, node):
     await user.sees("Cancel 2 jobs", "2 of task newsletter")
 
 
+@pytest.mark.soak
 async def test_a_search_runs_once_starts_with_two_days_and_offers_to_go_on(page, node):
     await node.client.jobs.create("mail", {"to": "ada"})
     await work(node, "mail")

@@ -56,6 +56,7 @@ async def run_worker_until(node, job, status):
         await serving
 
 
+@pytest.mark.soak
 async def test_a_nightly_callback_is_failing_23_hours_later_with_its_url(node, page, monkeypatch):
     callbacks_follow_virtual_clock(node, monkeypatch)
     url = "https://partner.example.com/exports/nightly?region=eu"
@@ -71,6 +72,7 @@ async def test_a_nightly_callback_is_failing_23_hours_later_with_its_url(node, p
     await user.sees("No target is in this state.")
 
 
+@pytest.mark.soak
 async def test_a_breaker_announces_a_probe_only_while_a_job_waits(node, page, monkeypatch):
     callbacks_follow_virtual_clock(node, monkeypatch)
     job = {"queue": "hooks", "target": {"type": "http", "url": "https://partner.example.com/"}, "retry": {"max_attempts": 1}}
@@ -98,6 +100,7 @@ async def test_a_task_that_has_only_snoozed_is_not_said_never_to_have_run(node, 
     await visit(page, node, "tasks", "No task has succeeded or failed")
 
 
+@pytest.mark.soak
 async def test_the_overview_names_the_queues_of_old_dead_letters_beside_new_ones(node, page):
     await node.client.jobs.create_many([{"queue": "invoices"}] * 3)
     await work(node, "invoices", "fatal_failure", most=2, error="partner answered 401")
@@ -133,6 +136,7 @@ async def test_a_part_of_a_tasks_name_is_found_behind_a_backlog_and_among_dead_l
     await save_screenshots(page, "task-search")
 
 
+@pytest.mark.soak
 async def test_a_search_of_waiting_jobs_has_no_age_limit_unless_the_user_gives_one(node, page):
     await node.client.jobs.create("mail", {"to": "ada"})
     await node.advance(s=3 * 86_400)

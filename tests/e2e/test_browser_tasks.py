@@ -59,6 +59,7 @@ async def expect_only_text(page: Page) -> None:
     assert await page.evaluate(r"document.documentElement.outerHTML.match(/(?!\n)[\p{Cc}\p{Cf}]/gu)") is None, page.url
 
 
+@pytest.mark.soak
 async def test_tasks_are_ranked_and_lead_to_their_jobs(node: TestNode, page: Page) -> None:
     await named_tasks(node)
     user = await visit(page, node, "tasks", "shop.render_invoice default 0 9 3 (25%) 3 2.4 s")
@@ -150,6 +151,7 @@ async def test_a_job_is_enqueued_once_and_with_its_payload_as_typed(node: TestNo
 
 
 @pytest.mark.blocking_allowed
+@pytest.mark.soak
 async def test_a_failed_celery_task_shows_its_name_arguments_and_traceback(node: TestNode, page: Page, tmp_path: Path) -> None:
     with Shop(broker_url(node.url), tmp_path) as shop:
         await asyncio.to_thread(shop.start_worker, pool="solo")
@@ -178,6 +180,7 @@ async def test_a_job_is_debounced_from_the_form(node: TestNode, page: Page) -> N
     await user.sees("Enqueued the job in place of 1 other.", "Due in 5 min")
 
 
+@pytest.mark.soak
 async def test_the_cluster_page_shows_the_state_of_backups(node: TestNode, page: Page, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("wheelsched.services.backup.continuous.service._INTERVAL_SHARE", 0.0005)
     await visit(page, node, "cluster", "Continuous backups are off")
@@ -333,6 +336,7 @@ async def test_markup_and_control_characters_in_a_task_its_log_and_its_traceback
     await user.sees(f"All that match queue q, task {ODD_SHOWN}", "DEAD")
 
 
+@pytest.mark.soak
 async def test_the_pages_pass_axe(node: TestNode, page: Page) -> None:
     found = []
     for address, text in (await named_tasks(node) | await long_jobs(node)).values():

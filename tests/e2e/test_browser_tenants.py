@@ -128,6 +128,7 @@ async def test_the_first_page_names_every_fault_and_a_tenant_sees_no_other_tenan
         await look_as_tenant(page, url, job_id)
 
 
+@pytest.mark.soak
 async def test_without_a_majority_the_tenants_figures_are_unknown_and_the_page_says_why(cluster):
     async with open_browser() as browser, open_page(browser) as page:
         await page.goto(f"{cluster.nodes['n1'].url}/ui/#/tenants")

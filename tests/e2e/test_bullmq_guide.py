@@ -15,6 +15,7 @@ PAGE = ROOT / "docs/switch/bullmq.md"
 PEERS = ROOT / "benchmarks/peers"
 
 
+@pytest.mark.soak
 def test_the_guide_runs_the_same_jobs_as_bullmq(node, tmp_path, monkeypatch):
     need_node()
     if not (PEERS / "node_modules/bullmq").exists():

@@ -47,6 +47,7 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(TOOK_S_MAX + 30)
+@pytest.mark.soak
 def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "wheelsched.cli", "demo", "--celery", "--fast", "--keep", "--output-dir", str(tmp_path), "--json"]
     run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)
@@ -59,6 +60,7 @@ def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path:
 
 
 @pytest.mark.timeout(TOOK_S_MAX + 30)
+@pytest.mark.soak
 def test_the_cron_demo_accounts_for_every_run_through_the_kill_of_a_worker(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cron", "--fast", "--keep", "--output-dir", str(tmp_path), "--json"]
     run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)

@@ -125,7 +125,7 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.soak)])
 def test_a_migration_that_enqueues_is_told_the_dependency_that_it_needs(tmp_path, postgres, database):
     project = django_on(postgres, tmp_path) if database == "postgresql" else Project("django_shop", tmp_path, DJANGO_PYTHON)
     (migration := project.folder / "shop/migrations/0002_count.py").write_text(DATA_MIGRATION % "")

@@ -119,7 +119,7 @@ def test_the_fastapi_example_passes_its_tests_and_its_worker_relays_the_outbox(t
     assert "expected an Outbox" in project.run(*command, "shop.db:engine", exit_code=2)
 
 
-@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.soak)])
 def test_the_django_example_passes_its_synchronous_tests(tmp_path: Path, request: pytest.FixtureRequest, database: str) -> None:
     if database == "sqlite":
         project = Project("django_shop", tmp_path, DJANGO_PYTHON)
@@ -180,6 +180,7 @@ def test_the_django_worker_runs_orm_handlers_and_survives_a_database_restart(
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_the_django_worker_reloads_under_debug(tmp_path: Path, node: NodeProcess) -> None:
     project = Project("django_shop", tmp_path, DJANGO_PYTHON, WHEELSCHED_URL=node.url, DEBUG="1")
     with (project.folder / "config/settings.py").open("a") as settings:
@@ -204,6 +205,7 @@ def test_the_django_example_ships_an_order_without_a_warning(tmp_path: Path, nod
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_the_billing_example_does_its_business_without_a_warning() -> None:
     done = subprocess.run([sys.executable, "-m", "examples.billing"], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0 and "summary-2027-03" in done.stdout, done.stdout + done.stderr

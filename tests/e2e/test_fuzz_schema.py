@@ -15,8 +15,8 @@ from tests.harness.seeds import fresh_seed
 from wheelsched.core.tokens import new_token
 
 EXAMPLES = size("E2E_SCHEMA_EXAMPLES", 5)
-# The coverage phase tries each field's bounds and wrong types in turn. Only `make release-check` adds the phases that are random.
-PHASES = "examples,coverage,fuzzing,stateful" if os.environ.get("E2E_SCHEMA_EXAMPLES") else "examples,coverage"
+# `make release-check` adds the coverage phase, which tries each field's bounds and wrong types in turn, and the phases that are random.
+PHASES = "examples,coverage,fuzzing,stateful" if os.environ.get("E2E_SCHEMA_EXAMPLES") else "examples"
 FOLDER = Path(__file__).parent / "schema"
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance,"

@@ -35,7 +35,7 @@ app.run()
 """
 
 
-@pytest.fixture(params=[1, 3], ids=["one node", "three nodes"])
+@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.soak)], ids=["one node", "three nodes"])
 def urls(request, tmp_path, make_node):
     if request.param == 1:
         yield [make_node().start()]

@@ -95,7 +95,7 @@ def test_the_typescript_receivers_blame_the_right_side(tmp_path, section):
     assert [int(line.split()[1]) for line in lines if line.startswith("status ")] == list(STATUSES.values())
 
 
-@pytest.mark.parametrize("language", ["go", "java"])
+@pytest.mark.parametrize("language", ["go", pytest.param("java", marks=pytest.mark.soak)])
 def test_the_go_and_java_receivers_blame_the_right_side_and_accept_a_large_body(node, tmp_path, monkeypatch, language):
     source, build, command = {
         "go": ("main.go", ["env", f"GOCACHE={ROOT}/build/go-cache", "GOPROXY=off", "CGO_ENABLED=0", "go", "build"], ["./main"]),

@@ -45,7 +45,7 @@ def project(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize(("size", "sleepers"), [(1, "everything"), (3, "everything"), (3, "workers")])
+@pytest.mark.parametrize(("size", "sleepers"), [pytest.param(1, "everything", marks=pytest.mark.soak), (3, "everything"), (3, "workers")])
 def test_a_nights_suspension_costs_no_attempt_of_a_job_that_had_not_started(tmp_path, project, receiver, size, sleepers):  # noqa: F811
     """If the nodes sleep too, they may end a poll before its job is due. Otherwise each job is certain to go to a poll from before."""
     suspension = Suspension(tmp_path)

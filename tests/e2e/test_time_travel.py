@@ -103,6 +103,7 @@ def claim_all(http: Http, queue: str) -> list[Any]:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.soak
 def test_a_year_in_one_go(http: Http) -> None:
     """All of it in one call: everything became due, each at its own instant by its own account, and is handed out in that order."""
     jobs = create_over_a_year(http, random.Random(4), JOBS, "year")

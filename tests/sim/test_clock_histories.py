@@ -173,7 +173,7 @@ def open_history_site(count, seed=0):
 # With seeds 23 and 24, retention reaches a run that started early before its schedule does.
 CASES = [
     pytest.param(count, seed, marks=() if seed < in_ci or seed in (23, 24) else pytest.mark.soak)
-    for count, in_ci, in_all in ((1, 12, 100), (3, 2, 20))
+    for count, in_ci, in_all in ((1, 12, 100), (3, 1, 20))
     for seed in range(in_all)
 ]
 

@@ -50,6 +50,7 @@ def test_a_due_job_starts_in_a_quiet_cluster(seed_count):
     ],
     ids=lambda arguments: arguments.split()[0],
 )
+@pytest.mark.soak
 def test_the_simulation_fails_without_a_renewal(arguments):
     assert_finds_a_stall(f"--without {arguments}")
 

@@ -31,6 +31,7 @@ async def test_messages_per_job_grow_little_from_three_nodes_to_nine() -> None:
         assert (many.traffic.by_kind[DEMAND.name] - renewals) / many.jobs <= demand_max, many.traffic.by_kind
 
 
+@pytest.mark.soak
 async def test_many_queues_with_limits_and_callbacks_need_few_messages_and_commands() -> None:
     nodes, tenants = 6, 480
     async with open_zones(nodes, GROUPS) as cluster, TenantLoad(cluster, tenants) as load:

@@ -13,13 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.logs import quiet_logs
-from tests.harness.process import share
 from tests.harness.seeds import fresh_seeds
 from tests.sim.simulate_node import SeedFailed, Simulation, run_seed
 
 STEPS = 30
 FIXED = [range(1), range(1, 25), *(pytest.param(range(first, first + 25), marks=pytest.mark.soak) for first in range(25, 300, 25))]
-FRESH_COUNT = share(50)
+FRESH_COUNT = 50
 
 
 @pytest.fixture(autouse=True)
@@ -34,6 +33,7 @@ def test_a_node_agrees_with_the_obvious_model_through_random_days(seeds: range) 
         run_seed(seed, steps=STEPS)
 
 
+@pytest.mark.soak
 def test_a_node_agrees_with_the_obvious_model_on_new_days() -> None:
     """New seeds in every run; they are printed, so that a run that found nothing can be told apart from one that did not look."""
     seeds = fresh_seeds(FRESH_COUNT)
@@ -51,6 +51,7 @@ def test_the_same_seed_gives_the_same_events(seed: int) -> None:
     assert run_seed(seed, steps=STEPS) == run_seed(seed, steps=STEPS)
 
 
+@pytest.mark.soak
 def test_the_same_seed_gives_the_same_events_in_another_process() -> None:
     """Nothing depends on hash order, addresses or the time of day."""
     script = f"from tests.sim.simulate_node import *; quiet_logs(); print('\\n'.join(run_seed(5, steps={STEPS})))"

@@ -15,7 +15,7 @@ from wheelsched.model import keys
 STEPS = 25
 # 97: the one of a hundred that found runs which a cap had let back, and which nobody read again where they spilled.
 FIXED = [range(1), *(range(max(first, 1), first + 5) for first in range(0, share(30), 5)), range(97, 98)]
-FRESH_COUNT = share(3)
+FRESH_COUNT = 3
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +30,7 @@ def test_no_occurrence_is_lost_or_made_twice_through_random_days(seeds: range) -
         run_seed(seed, steps=STEPS)
 
 
+@pytest.mark.soak
 def test_no_occurrence_is_lost_or_made_twice_on_new_days() -> None:
     seeds = fresh_seeds(FRESH_COUNT)
     print("fresh seeds:", *seeds)

@@ -59,6 +59,7 @@ def test_the_sdk_driver_enqueues_and_runs_every_job():
 
 @pytest.mark.slow
 @pytest.mark.linux
+@pytest.mark.soak
 def test_the_sdk_driver_stores_every_call_of_delay_and_delay_async():
     ours = systems.all_systems()[systems.OURS]
     with ours.server() as url:

@@ -224,6 +224,7 @@ RUNS = [
         "sleepers --jobs 1000 --signals 2 --seconds 1 --via python command",
         measured("1,000 sleepers: memory", "1,000 sleepers: precise p99")
         | measured(*(f"1,000 sleepers: signal via {way}, median" for way in ("python", "command"))),
+        soak=True,
     ),
     Run(
         "sleepers --jobs 1000 --signals 2 --seconds 1 --via typescript",
@@ -231,7 +232,11 @@ RUNS = [
         soak=True,
         need=need_node,
     ),
-    Run("stream counts --rates 60 --tenants 10 --groups 4", measured("60 a second: log entries per job", "60 a second: fsyncs per job")),
+    Run(
+        "stream counts --rates 60 --tenants 10 --groups 4",
+        measured("60 a second: log entries per job", "60 a second: fsyncs per job"),
+        soak=True,
+    ),
     Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
     Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),

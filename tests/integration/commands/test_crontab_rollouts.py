@@ -238,6 +238,7 @@ async def test_a_pause_a_setting_and_a_run_stay_with_their_line(tmp_path, seed):
     ],
     ids=["lines are matched without their variables", "a run belongs to whichever line has its name"],
 )
+@pytest.mark.soak
 async def test_the_story_finds_a_planted_bug(tmp_path_factory, monkeypatch, owner, name, bug, findings):
     monkeypatch.setattr(owner, name, bug)
     for seed in range(20):

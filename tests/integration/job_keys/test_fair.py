@@ -142,7 +142,10 @@ SETTINGS = {"plain": {}, "ordered": {"ordered_keys": True}, "rate": {"rate_per_s
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize(("node_count", "settings"), [(1, "plain"), (1, "rate"), (3, "plain"), (3, "ordered"), (3, "concurrency")])
+@pytest.mark.parametrize(
+    ("node_count", "settings"),
+    [(1, "plain"), (1, "rate"), pytest.param(3, "plain", marks=pytest.mark.soak), (3, "ordered"), (3, "concurrency")],
+)
 async def test_a_hundred_keys_each_get_about_an_equal_share_while_they_have_work(node_count, settings):
     backlogs = {f"key-{number}": 3 + 120 // (number + 1) for number in range(100)}
     async with open_test_cluster(node_count) as cluster:

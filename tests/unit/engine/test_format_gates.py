@@ -43,7 +43,10 @@ def test_a_released_format_writes_what_the_last_release_writes(format_version, m
     assert [name for name, log in logs.items() if not released[name] == results[name] == replay(*log)] == []
 
 
-@pytest.mark.parametrize(("gate", "by"), MOVES, ids=[f"{gate.name}{by:+}" for gate, by in MOVES])
+@pytest.mark.parametrize(
+    ("gate", "by"),
+    [pytest.param(gate, by, id=f"{gate.name}{by:+}", marks=pytest.mark.soak if gate.since < RELEASED else ()) for gate, by in MOVES],
+)
 def test_a_gate_that_opens_a_format_early_or_late_is_noticed(gate, by, monkeypatch):
     format_version = min(gate.since, gate.since + by)
     logs, results = logs_and_results(format_version)
