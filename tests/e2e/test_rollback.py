@@ -37,7 +37,7 @@ def restore_with_release(backup, folder, job_ids):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("node_count", [pytest.param(1, marks=pytest.mark.soak), 3])
+@pytest.mark.parametrize("node_count", [1, 3])
 def test_a_rollback_to_the_last_release_loses_nothing(tmp_path, node_count):
     settings = {"backups.url": (tmp_path / "continuous").as_uri()}
     with cluster_of_release(RELEASE, tmp_path, node_count, settings) as cluster:

@@ -116,7 +116,6 @@ def run_next(client, queue):
     return job.payload
 
 
-@pytest.mark.soak
 def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     reader, admin, acme, globex = site
     acme.queues.put("ledger", ordered_keys=True)

@@ -18,7 +18,7 @@ from benchmarks.run import names  # noqa: E402
 
 FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
 # `test_cron.py` runs this one in this process.
-SOAK = ("cron", "http")
+SOAK = ("cron",)
 
 
 @pytest.mark.slow
