@@ -26,7 +26,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.system_calls import allow_open_files
 from wheelsched.store.disk_space import BALLAST_NAME
 
-pytest_plugins = ["tests.harness.file_times", "tests.harness.skips", "tests.support.fixtures"]
+pytest_plugins = ["tests.harness.allocator", "tests.harness.file_times", "tests.harness.skips", "tests.support.fixtures"]
 
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it

@@ -1,4 +1,4 @@
-"""The named parts of `.ci/run` add up to the whole, and its CPU times include every process."""
+"""The named parts of `.ci/run` add up to the whole, its CPU times include every process, and only pytest's workers use mimalloc."""
 
 import json
 import os
@@ -14,6 +14,14 @@ from tests.harness.releases import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 BURN = "import time\nwhile time.process_time() < 0.6: pass"
+ALLOCATOR_TEST = """
+import os, pathlib, sysconfig
+
+def test():
+    started_with = pathlib.Path("/proc/self/environ").read_bytes().split(b"\\0")
+    assert (b"PYTHONMALLOC=mimalloc" in started_with) == bool(sysconfig.get_config_var("WITH_MIMALLOC"))
+    assert "PYTHONMALLOC" not in os.environ
+"""
 
 
 def run(*command):
@@ -64,3 +72,10 @@ def test_a_files_cpu_time_includes_a_process_that_has_not_been_waited_for(tmp_pa
     (tmp_path / "test_busy.py").write_text(f"import subprocess, sys\ndef test(): sys.kept = {start}; sys.kept.stdout.read()")
     done = run(sys.executable, "-m", "pytest", "-p", "tests.harness.file_times", "--durations=1", tmp_path)
     assert float(re.search(r"([\d.]+)s CPU .*test_busy.py", done.stdout)[1]) >= 0.5
+
+
+def test_a_worker_starts_with_mimalloc_and_does_not_pass_it_on(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONMALLOC", raising=False)
+    (tmp_path / "test_worker.py").write_text(ALLOCATOR_TEST)
+    done = run(sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "xdist", "-p", "tests.harness.allocator", "-n1", tmp_path)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
