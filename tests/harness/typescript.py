@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -45,11 +47,23 @@ def holding_dist() -> Iterator[None]:
 
 
 def install_packed(project: Path) -> None:
-    """Pack the SDK, and install the tarball in the empty folder `project`."""
+    """Install the SDK's tarball in the empty folder `project`. It is packed and installed once, and copied until the sources change."""
     if not (SDK / "node_modules").exists():
         raise RuntimeError(NO_PACKAGES)
+    cache = SDK / "node_modules/.packed"
+    installed = cache / _digest_of_sources()
     with holding_dist():
-        run("npm", "pack", "--pack-destination", project, cwd=SDK)
-    (tarball,) = project.glob("*.tgz")
-    (project / "package.json").write_text('{"private": true}\n')
-    run("npm", "install", "--offline", "--no-audit", "--no-fund", tarball, cwd=project)
+        if not (installed.exists() and (SDK / "dist").exists()):
+            shutil.rmtree(cache, ignore_errors=True)
+            (staged := cache / "staged").mkdir(parents=True)
+            run("npm", "pack", "--pack-destination", staged, cwd=SDK)
+            (tarball,) = staged.glob("*.tgz")
+            (staged / "package.json").write_text('{"private": true}\n')
+            run("npm", "install", "--offline", "--no-audit", "--no-fund", tarball, cwd=staged)
+            staged.rename(installed)
+        shutil.copytree(installed, project, dirs_exist_ok=True)
+
+
+def _digest_of_sources() -> str:
+    files = sorted(path for path in (*SDK.iterdir(), *SDK.glob("src/**")) if path.is_file() and path.suffix != ".tgz")
+    return hashlib.sha256(repr([(path, path.read_bytes()) for path in files]).encode()).hexdigest()

@@ -4,6 +4,8 @@ import random
 import string
 from contextlib import suppress
 
+from wheelsched.store.disk_space import BALLAST_NAME
+
 _PART_LENGTH = 12
 
 
@@ -17,6 +19,8 @@ def files_with(marker, folder):
     parts = [marker[at : at + _PART_LENGTH].encode() for at in range(0, len(marker), _PART_LENGTH)]
     found = []
     for path in sorted(folder.rglob("*")):
+        if path.name == BALLAST_NAME:  # It only reserves space, and is far larger than all the others.
+            continue
         with suppress(FileNotFoundError, IsADirectoryError):
             content = path.read_bytes()
             if any(part in content for part in parts):
